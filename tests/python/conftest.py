@@ -253,6 +253,12 @@ def raw(make_raw):
     return make_raw()
 
 
+@pytest.fixture
+def is_vela(open_raw):
+    """Whether the broker is Vela, for the answers in which it differs from Apache Pulsar on purpose."""
+    return "Vela" in open_raw().connect()["server_version"]
+
+
 class SilentSocket(threading.Thread):
     """A connection that says `first` and then nothing, and remembers what came and after how many seconds it was closed."""
 

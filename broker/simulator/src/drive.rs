@@ -160,7 +160,10 @@ impl World {
         let mut failed = false;
         loop {
             match conn.decoder.next_frame() {
-                Ok(Some(frame)) => conn.frames.push_back(frame),
+                Ok(Some(frame)) => {
+                    conn.rules.sent(&frame);
+                    conn.frames.push_back(frame);
+                }
                 Ok(None) => break,
                 Err(_) => {
                     failed = true;
@@ -253,6 +256,7 @@ impl World {
                 }
                 let command =
                     decode_command(frame.command()).expect("the broker's commands are whole");
+                conn.rules.received(&command);
                 conn.received.push_back(IncomingFrame {
                     command,
                     rest: Bytes::copy_from_slice(frame.rest()),

@@ -22,6 +22,7 @@ pub mod cluster;
 mod connection_moves;
 pub mod control;
 mod drive;
+mod error_rules;
 mod faults;
 mod isolated;
 mod machine;
@@ -177,6 +178,7 @@ pub struct SimulatedConnection {
     /// connection.
     frames: VecDeque<Frame>,
     from_broker: FrameDecoder,
+    rules: error_rules::ErrorRules,
     /// Frames that the client has received and the test has not taken.
     pub received: VecDeque<IncomingFrame>,
     /// The received bytes, for a client that decodes frames itself.
@@ -349,6 +351,7 @@ impl World {
             decoder: FrameDecoder::new(max),
             frames: VecDeque::new(),
             from_broker: FrameDecoder::new(64 << 20),
+            rules: error_rules::ErrorRules::default(),
             received: VecDeque::new(),
             raw: None,
             dirty: false,

@@ -265,13 +265,14 @@ class TestRates:
         admin.does("POST", path + "/a+b/dispatchRate", rate(1))
         assert [admin.get(f"{path}/{name}/dispatchRate") for name in ("a%20b", "a%2Bb")] == [rate(1), None]
 
-    def test_refuse_a_consumer_that_subscribes_too_often(self, admin, make_client, topic, path):
+    def test_refuse_a_consumer_that_subscribes_too_often(self, admin, make_client, topic, path, is_vela):
         twice = {"subscribeThrottlingRatePerConsumer": 2, "ratePeriodInSecond": 900}
         admin.does("POST", path + "/subscribeRate", twice)
         for _ in range(2):
             make_client().subscribe(topic, "s", consumer_name="restless").close()
-        with pytest.raises(pulsar.NotAllowedError):
-            make_client().subscribe(topic, "s", consumer_name="restless")
+        # The refusal ends with the period, so Vela lets the client retry.
+        with pytest.raises(pulsar.Timeout if is_vela else pulsar.NotAllowedError):
+            make_client(operation_timeout_seconds=1).subscribe(topic, "s", consumer_name="restless")
         make_client().subscribe(topic, "s", consumer_name="another")
 
 
@@ -317,11 +318,11 @@ class TestOfNamespaceAndTopic:
         refused(lambda: client.subscribe(topic, uuid.uuid4().hex, SHARED), pulsar.NotAllowedError)
         client.subscribe(topic, "s")
 
-    def test_subscriptions_on_first_use(self, policy, admin, make_client, topic, path):
+    def test_subscriptions_on_first_use(self, policy, admin, make_client, topic, path, is_vela):
         policy("autoSubscriptionCreation", {"allowAutoSubscriptionCreation": False})
         make_client().subscribe(topic, "s")
-        # This client takes SubscriptionNotFound for a reason to try again.
-        with pytest.raises(pulsar.Timeout):
+        # This client takes Pulsar's SubscriptionNotFound for a reason to try again.
+        with pytest.raises(pulsar.NotAllowedError if is_vela else pulsar.Timeout):
             make_client(operation_timeout_seconds=1).subscribe(topic, "new")
         assert admin.get(path + "/subscriptions") == ["s"]
 
@@ -377,11 +378,11 @@ def test_a_namespace_limits_its_topics(admin, client, namespace, topic):
     client.create_producer(topic)
 
 
-def test_a_namespace_requires_encryption(admin, make_client, namespace, topic):
+def test_a_namespace_requires_encryption(admin, make_client, namespace, topic, is_vela):
     admin.does("POST", namespace + "/encryptionRequired", True)
     client = make_client(operation_timeout_seconds=1)
-    # This client takes MetadataError for a reason to try again.
-    refused(lambda: client.create_producer(topic), pulsar.Timeout)
+    # This client takes Pulsar's MetadataError for a reason to try again.
+    refused(lambda: client.create_producer(topic), pulsar.NotAllowedError if is_vela else pulsar.Timeout)
     admin.does("POST", namespace + "/encryptionRequired", False)
     make_client().create_producer(topic)
 

@@ -60,7 +60,7 @@ class Topic:
     #: Each receipt: the number, the id, and when it came.
     receipts: list[tuple[int, Position, float]] = field(default_factory=list)
     failed_sends: list[str] = field(default_factory=list)
-    #: Sends that got PersistenceError, as from a fenced broker. Clients connect again and repeat them.
+    #: Sends that got ServiceNotReady, as from a fenced broker. Clients connect again and repeat them.
     repeated_sends: list[str] = field(default_factory=list)
     delivered: dict[Position, int] = field(default_factory=dict)
     ack_sent: set[Position] = field(default_factory=set)
@@ -189,7 +189,7 @@ class Producer(Client):
 
     def hear_late(self, frame: Frame) -> None:
         if frame.type == "SEND_ERROR":
-            (self.topic.repeated_sends if frame["error"] == "PersistenceError" else self.topic.failed_sends).append(repr(frame))
+            (self.topic.repeated_sends if frame["error"] == "ServiceNotReady" else self.topic.failed_sends).append(repr(frame))
         if frame.type != "SEND_RECEIPT":
             raise UnexpectedFrame(repr(frame))
         self.topic.receipts.append((frame["sequence_id"], frame.position, time.monotonic()))

@@ -259,7 +259,7 @@ class TestNobodyIsForgotten:
             last[key[0]] = key[1]
         raw.expect_silence(0.1)
 
-    def test_a_send_behind_a_close_is_not_stored_and_the_client_learns_it(self, raw, make_raw, topic):
+    def test_a_send_behind_a_close_is_not_stored_and_the_client_learns_it(self, raw, make_raw, topic, is_vela):
         """Apache Pulsar refuses it while the close waits for receipts and closes the connection afterwards; Vela always closes it."""
         raw.producer(topic)
         raw.write(
@@ -274,7 +274,7 @@ class TestNobodyIsForgotten:
                 refused = True
                 continue
             if frame.type == "SEND_ERROR":
-                assert (frame["sequence_id"], frame["error"]) == (1, "PersistenceError")
+                assert (frame["sequence_id"], frame["error"]) == (1, "ServiceNotReady" if is_vela else "PersistenceError")
                 refused = True
             else:
                 assert frame.type == "SUCCESS" or frame["sequence_id"] == 0

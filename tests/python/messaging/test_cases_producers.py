@@ -488,17 +488,18 @@ class TestTermination:
 
 
 class TestEncryption:
-    def test_encryption_required(self, restricted):
+    def test_encryption_required(self, restricted, is_vela):
+        error = "NotAllowedError" if is_vela else "MetadataError"
         broker, topic = restricted("encryptionRequired", True, "--encryption-require-on-producer", "true")
         with official(broker) as client, pytest.raises(pulsar.PulsarException):
             client.create_producer(topic)
         with connected(broker) as raw:
             refused = raw.request("PRODUCER", "ERROR", topic=topic, producer_id=1)
-            assert refused["error"] == "MetadataError"
+            assert refused["error"] == error
             assert "Encryption is required" in refused["message"]
             raw.producer(topic, encrypted=True)
             raw.write(send_frame(entry_bytes(b"plain"), producer_id=1, sequence_id=0, num_messages=1))
-            raw.expect("SEND_ERROR", sequence_id=0, error="MetadataError")
+            raw.expect("SEND_ERROR", sequence_id=0, error=error)
             keys = [{"key": "k", "value": b"v"}]
             raw.publish(b"secret", sequence_id=1, encryption_keys=keys)
 

@@ -156,7 +156,7 @@ class TestWhoIsDisconnected:
         raw.expect_silence(0.1)
 
     @pytest.mark.parametrize("same", [True, False], ids=["same-connection", "two-connections"])
-    def test_seeks_at_the_same_time_are_each_answered(self, make_raw, topic, fill, same):
+    def test_seeks_at_the_same_time_are_each_answered(self, make_raw, topic, fill, same, is_vela):
         positions = fill(10)
         one = make_raw()
         two = one if same else make_raw()
@@ -173,7 +173,8 @@ class TestWhoIsDisconnected:
         kinds = sorted((frame.type, frame.get("error")) for frame in answers.values())
         assert ("SUCCESS", None) in kinds
         # The loser finds the subscription being reset, or its consumer already closed.
-        assert {kind for kind in kinds} <= {("SUCCESS", None), ("ERROR", "UnknownError"), ("ERROR", "MetadataError")}
+        busy = "ServiceNotReady" if is_vela else "UnknownError"
+        assert {kind for kind in kinds} <= {("SUCCESS", None), ("ERROR", busy), ("ERROR", "MetadataError")}
         last = make_raw()
         last.subscribe(topic, "s", "Shared", consumer_id=3)
         last.flow(100, consumer_id=3)

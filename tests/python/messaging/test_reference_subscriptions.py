@@ -53,13 +53,13 @@ class TestJoining:
         raw.expect_silence(0.1)
 
     @pytest.mark.parametrize("size, accepted", [(1024, True), (1025, False)])
-    def test_consumer_metadata_has_a_limit(self, raw, topic, size, accepted):
+    def test_consumer_metadata_has_a_limit(self, raw, topic, size, accepted, is_vela):
         metadata = [{"key": "k" * 24, "value": "v" * (size - 24)}]
         if accepted:
             raw.subscribe(topic, metadata=metadata)
         else:
             # Clients retry Pulsar's MetadataError until they time out.
-            assert refused(raw, topic, metadata=metadata)["error"] in ("MetadataError", "NotAllowedError")
+            assert refused(raw, topic, metadata=metadata)["error"] == ("NotAllowedError" if is_vela else "MetadataError")
 
     def test_a_missing_topic_is_named(self, raw, topic):
         assert refused(raw, topic, force_topic_creation=False)["message"] == f"Topic {topic} does not exist"

@@ -3,6 +3,7 @@
 //! The estimates are deliberately low. The runtime measures the remainder, whereas an estimate that
 //! is too high would reject clients while memory is still available.
 
+use crate::error_code;
 pub use vela_base::json_tree;
 use vela_limiter::{OutOfMemory, Owner};
 use vela_proto::ServerError;
@@ -61,8 +62,7 @@ pub fn owner_of(path: &str) -> Owner {
     Owner::tenant(tenant_of(path))
 }
 
-/// Converts an out-of-memory rejection into a client error. All clients retry after
-/// `MetadataError`, and none closes its connection as after `ServiceNotReady`.
+/// Converts an out-of-memory rejection into a client error.
 pub(crate) fn refusal(cause: OutOfMemory) -> (ServerError, String) {
-    (ServerError::MetadataError, cause.to_string())
+    (error_code::TEMPORARY, cause.to_string())
 }

@@ -19,6 +19,7 @@ mod core_engine;
 pub mod cost;
 mod counters;
 pub mod discards;
+mod error_code;
 mod grace;
 mod host;
 mod idle_totals;

@@ -160,24 +160,9 @@ pub(crate) fn partitions_failed(request_id: u64, error: ServerError, text: Strin
             request_id,
             response: Some(LookupType::Failed as i32),
             error: Some(error as i32),
-            message: Some(of_lookup(error, text)),
+            message: Some(text),
         }),
         ..base(Type::PartitionedMetadataResponse)
-    }
-}
-
-/// Builds the error message of a failed lookup.
-///
-/// On `ServiceNotReady`, the C++ client and clients built on it close the connection, disrupting
-/// all other topics on it, unless the message has a phrase that Pulsar uses while a topic changes
-/// its broker.
-fn of_lookup(error: ServerError, message: String) -> String {
-    const HARMLESS: &str = "Failed to acquire ownership";
-    match error {
-        ServerError::ServiceNotReady if !message.contains(HARMLESS) => {
-            format!("{HARMLESS}: {message}")
-        }
-        _ => message,
     }
 }
 
@@ -218,7 +203,7 @@ pub(crate) fn lookup_failed(request_id: u64, error: ServerError, text: String) -
             response: Some(LookupType::Failed as i32),
             request_id,
             error: Some(error as i32),
-            message: Some(of_lookup(error, text)),
+            message: Some(text),
             ..Default::default()
         }),
         ..base(Type::LookupResponse)
@@ -339,40 +324,5 @@ pub(crate) fn topic_update(
             topics_hash: hash,
         }),
         ..base(Type::WatchTopicUpdate)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The C++ client checks for one of these phrases before it closes its connection over a temporary refusal.
-    #[test]
-    fn a_lookup_that_is_refused_for_now_does_not_cost_the_connection() {
-        let harmless = [
-            "Failed to acquire ownership",
-            "KeeperException",
-            "is being unloaded",
-        ];
-        let text = "it is being made; ask again";
-        let not_ready = ServerError::ServiceNotReady;
-        let lookup = lookup_failed(1, not_ready, text.into()).lookup_topic_response;
-        let partitions = partitions_failed(1, not_ready, text.into()).partition_metadata_response;
-        for said in [
-            lookup.and_then(|answer| answer.message),
-            partitions.and_then(|answer| answer.message),
-        ] {
-            let said = said.unwrap_or_default();
-            assert!(
-                harmless.iter().any(|phrase| said.contains(phrase)),
-                "{said}"
-            );
-            assert!(said.contains(text), "{said}");
-        }
-        let other = lookup_failed(1, ServerError::TopicNotFound, text.into()).lookup_topic_response;
-        assert_eq!(
-            other.and_then(|answer| answer.message).as_deref(),
-            Some(text)
-        );
     }
 }

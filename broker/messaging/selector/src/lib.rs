@@ -19,7 +19,7 @@ pub use self::filter::JmsMessageFilter;
 use self::parser::SelectorExpression;
 
 /// Maximum length of a selector, in bytes.
-const LENGTH_MAX: usize = 8 << 10;
+pub const LENGTH_MAX: usize = 8 << 10;
 /// Maximum number of steps for evaluating all message selectors on one entry
 /// ([`SelectorEvalBudget`]).
 const STEPS_MAX: usize = 2_000_000;

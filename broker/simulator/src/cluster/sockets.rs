@@ -16,10 +16,12 @@ use vela_proto::BaseCommand;
 use super::SimulatedBucketAndEtcd;
 use crate::IncomingFrame;
 use crate::client::say;
+use crate::error_rules::ErrorRules;
 
 struct SimulatedSocket {
     to_broker: RefCell<VecDeque<Frame>>,
     to_client: RefCell<VecDeque<IncomingFrame>>,
+    rules: RefCell<ErrorRules>,
     is_closed: Cell<bool>,
     core: RefCell<Waker>,
     client: RefCell<Waker>,
@@ -65,6 +67,7 @@ impl ClientSocketEnd {
         let socket = Rc::new(SimulatedSocket {
             to_broker: RefCell::default(),
             to_client: RefCell::default(),
+            rules: RefCell::default(),
             is_closed: Cell::new(false),
             core: RefCell::new(core),
             client: RefCell::new(Waker::noop().clone()),
@@ -135,7 +138,8 @@ impl BrokerSocketEnd {
     }
 
     pub(super) fn read(&self) -> Option<Frame> {
-        self.0.to_broker.borrow_mut().pop_front()
+        let frame = self.0.to_broker.borrow_mut().pop_front();
+        frame.inspect(|it| self.0.rules.borrow_mut().sent(it))
     }
 
     /// Passes all of the output to the client.
@@ -153,10 +157,11 @@ impl BrokerSocketEnd {
             command: decode_command(frame.command()).unwrap(),
             rest: Bytes::copy_from_slice(frame.rest()),
         };
-        self.0
-            .to_client
-            .borrow_mut()
-            .extend(frames(bytes).map(incoming));
+        let rules = self.0.rules.borrow();
+        let checked = frames(bytes)
+            .map(incoming)
+            .inspect(|it| rules.received(&it.command));
+        self.0.to_client.borrow_mut().extend(checked);
         self.0.client.borrow().wake_by_ref();
     }
 }

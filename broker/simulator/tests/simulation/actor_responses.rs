@@ -51,7 +51,7 @@ impl Actor {
                 }
                 assert_eq!(
                     error.error,
-                    ServerError::PersistenceError as i32,
+                    ServerError::ServiceNotReady as i32,
                     "{error:?}"
                 );
                 let id = error.producer_id;

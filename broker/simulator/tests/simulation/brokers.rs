@@ -144,7 +144,7 @@ fn a_lookup_waits_for_the_heir_of_a_dead_broker_and_then_gives_up() {
     expect_frame_at(&mut cluster, &mut visitor, deadline_ms);
     assert_eq!(
         owner(&mut cluster, &mut visitor),
-        Err(ServerError::MetadataError)
+        Err(ServerError::ServiceNotReady)
     );
     visitor.expect_silence(&mut cluster);
     cluster.take_over(1);
@@ -355,7 +355,7 @@ fn only_the_owner_can_say_that_a_topic_is_missing() {
     cluster.pass(WAIT_MS);
     assert_eq!(
         partitions(&mut cluster, &mut visitor),
-        Err(ServerError::MetadataError)
+        Err(ServerError::ServiceNotReady)
     );
     // The core has its own timeout, for a query that the HTTP thread does not complete.
     cluster.brokers[0].pause_http_thread(WAIT_MS + 1);
@@ -364,7 +364,7 @@ fn only_the_owner_can_say_that_a_topic_is_missing() {
     expect_frame_at(&mut cluster, &mut visitor, deadline_ms);
     assert_eq!(
         partitions(&mut cluster, &mut visitor),
-        Err(ServerError::MetadataError)
+        Err(ServerError::ServiceNotReady)
     );
     visitor.say(&mut cluster, &ask(&topic));
     visitor.expect_silence(&mut cluster);

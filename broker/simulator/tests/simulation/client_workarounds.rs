@@ -41,6 +41,81 @@ fn the_end_of_a_topic_is_no_news_for_clients_that_do_not_know_the_command() {
     }
 }
 
+/// The codes by which each library retries what passes, keeps its connection, and reports the rest at once.
+#[test]
+fn each_library_gets_the_code_that_it_handles_well() {
+    use ServerError::{
+        ConsumerNotFound, InvalidTopicName, MetadataError, NotAllowedError, ServiceNotReady,
+        SubscriptionNotFound,
+    };
+    for (version, right) in [
+        (
+            "DotPulsar 6.0.1",
+            [
+                ServiceNotReady,
+                ConsumerNotFound,
+                InvalidTopicName,
+                SubscriptionNotFound,
+            ],
+        ),
+        (
+            "Pulsar-Java-v5.0.1",
+            [
+                MetadataError,
+                MetadataError,
+                NotAllowedError,
+                SubscriptionNotFound,
+            ],
+        ),
+        (
+            "Pulsar-CPP-v4.2.0",
+            [
+                ServiceNotReady,
+                MetadataError,
+                NotAllowedError,
+                NotAllowedError,
+            ],
+        ),
+        (
+            "Pulsar-Go-v0.19.0",
+            [
+                MetadataError,
+                MetadataError,
+                InvalidTopicName,
+                SubscriptionNotFound,
+            ],
+        ),
+        (
+            "Vela-Rust-v0.4.0",
+            [
+                ServiceNotReady,
+                MetadataError,
+                InvalidTopicName,
+                SubscriptionNotFound,
+            ],
+        ),
+    ] {
+        let mut world = World::with_settings(|it| it.policies.auto_subscriptions = false);
+        let topic = world.topic_on(0, "t");
+        let mut client = ScriptedClient::connect_as(&mut world, 0, version);
+        client.producer(&mut world, &topic, 1);
+        client.say(&mut world, &say::last_message_id(7, 50));
+        client.say(&mut world, &say::producer(&"t".repeat(5000), 2, 51, None));
+        client.send_subscribe(&mut world, say::subscribe(&topic, "s", false, 7, 52));
+        let [gone, name, subscription] = [50, 51, 52].map(|id| client.error(&mut world, id).0);
+        world.configure(|it| it.policies.auto_creation.partitions = 3);
+        client.say(&mut world, &say::partitioned_metadata("new", 53, None));
+        world.fail_next_write("the store is away");
+        let answer = client.expect(&mut world, Type::PartitionedMetadataResponse);
+        let lookup = answer.command.partition_metadata_response.unwrap().error();
+        assert_eq!([lookup, gone, name, subscription], right, "{version}");
+        // Without memory, every library's producer is asked to come back.
+        world.account().set_limit(1);
+        client.say(&mut world, &say::producer(&topic, 2, 54, None));
+        client.expect_error(&mut world, 54, ServiceNotReady);
+    }
+}
+
 /// A refused SEND gets an ERROR with the cause, and then its producer is closed. Later SENDs are not answered: the
 /// client resends them all.
 #[test]

@@ -200,7 +200,7 @@ fn a_repeat_is_answered_when_the_original_is_safe() {
     );
     for error in client.inbox.drain(..) {
         let error = error.command.send_error.unwrap();
-        assert_eq!(error.error, ServerError::PersistenceError as i32);
+        assert_eq!(error.error, ServerError::ServiceNotReady as i32);
     }
     world.crash(|_, _| TornWrite::Nothing);
     let mut client = ScriptedClient::connect(&mut world, 0);
@@ -404,7 +404,7 @@ fn without_it_ids_mean_nothing() {
     );
 }
 
-/// The Java client repeats PRODUCER after PersistenceError, and neither closes the producer nor the connection.
+/// The Java client repeats PRODUCER after a temporary SEND_ERROR, and neither closes the producer nor the connection.
 #[test]
 fn a_producer_that_is_opened_again_on_its_connection_continues_after_a_full_disk() {
     let mut world = World::new(config());

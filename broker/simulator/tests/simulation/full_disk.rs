@@ -67,7 +67,7 @@ fn a_producer_cannot_reconnect_until_there_is_room() {
         .command
         .error
         .unwrap();
-    assert_eq!(error.error, ServerError::PersistenceError as i32);
+    assert_eq!(error.error, ServerError::ServiceNotReady as i32);
     assert!(error.message.contains("full"), "{}", error.message);
     assert_eq!(world.engine(0).stats().counters.producers_refused, 1);
     // An application can still start, and topics that store nothing are not affected.

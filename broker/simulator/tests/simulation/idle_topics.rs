@@ -189,7 +189,7 @@ fn a_damaged_topic_is_refused_and_only_force_deletes_it() {
     client.say(&mut world, &say::producer(&topic, 1, 1, None));
     assert!(
         client
-            .expect_error(&mut world, 1, ServerError::PersistenceError)
+            .expect_error(&mut world, 1, ServerError::ServiceNotReady)
             .contains("damaged")
     );
     let answer = world.ask(&topic, TopicRequest::Delete { force: false });

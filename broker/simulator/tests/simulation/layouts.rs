@@ -359,7 +359,7 @@ fn a_connection_follows_no_more_than_it_may_have_clients() {
     }
     client.say(&mut world, &join(1, 1, T, "a"));
     joined(&mut world, &mut client, 1).unwrap();
-    let full = ServerError::TooManyRequests;
+    let full = ServerError::NotAllowedError;
     client.say(&mut world, &look_up(3, T));
     assert_eq!(next_layout(&mut world, &mut client), (3, Err(full)));
     client.say(&mut world, &join(2, 2, T, "b"));

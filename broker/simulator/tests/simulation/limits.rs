@@ -201,7 +201,7 @@ fn encryption_is_demanded_of_producers_and_of_each_message() {
     // A producer that did not declare encryption is closed and refused.
     client.expect(&mut world, Type::CloseProducer);
     let (error, text) = refused(&mut world, &mut client, &topic, 1);
-    assert_eq!(error, ServerError::MetadataError);
+    assert_eq!(error, ServerError::NotAllowedError);
     assert!(text.contains("Encryption is required in"), "{text}");
     let request = client.request();
     let mut command = say::producer(&topic, 1, request, None);
@@ -211,7 +211,7 @@ fn encryption_is_demanded_of_producers_and_of_each_message() {
     send(&mut world, &client, 0, plain(0));
     assert_eq!(
         answer(&mut world, &mut client, 0),
-        Some(ServerError::MetadataError)
+        Some(ServerError::NotAllowedError)
     );
     let keys = vec![proto::EncryptionKeys {
         key: "k".into(),

@@ -414,7 +414,7 @@ fn a_lookup_does_not_deny_a_partition_that_is_being_added() {
     let mut client = ScriptedClient::connect(&mut world, 0);
     let adding = r#"{"closed":{"topic":"persistent://public/default/p","from":3}}"#;
     for (intent, error) in [
-        (adding, ServerError::MetadataError),
+        (adding, ServerError::ServiceNotReady),
         ("{}", ServerError::TopicNotFound),
     ] {
         world.apply_metadata(&key, intent);

@@ -54,7 +54,7 @@ fn the_subscribe_rate_counts_each_consumer_by_itself() {
             client.send_subscribe(world, subscribe);
             let error = client.next(world).command.error;
             error
-                .inspect(|error| assert_eq!(error.error, ServerError::NotAllowedError as i32))
+                .inspect(|error| assert_eq!(error.error, ServerError::ServiceNotReady as i32))
                 .is_none()
         });
         attempts.count()

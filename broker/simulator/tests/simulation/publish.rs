@@ -218,7 +218,7 @@ fn refuses_and_heals(cause: WalError, told: &str) {
     let error = client.send_error(&mut world);
     assert_eq!(
         (error.sequence_id, error.error),
-        (2, ServerError::PersistenceError as i32)
+        (2, ServerError::ServiceNotReady as i32)
     );
     assert!(error.message.contains(told), "{}", error.message);
     // Reads continue; an acknowledgment is accepted, and answered when it is on disk.
@@ -261,7 +261,7 @@ fn a_broken_disk_refuses_everything_that_waits() {
     let answer = client.ack_response(&mut world);
     assert_eq!(
         (answer.request_id, answer.error),
-        (Some(99), Some(ServerError::PersistenceError as i32))
+        (Some(99), Some(ServerError::ServiceNotReady as i32))
     );
     client.expect(&mut world, Type::SendError);
     // Later requests are refused too.
@@ -272,17 +272,17 @@ fn a_broken_disk_refuses_everything_that_waits() {
     let answer = client.ack_response(&mut world);
     assert_eq!(
         (answer.request_id, answer.error),
-        (Some(100), Some(ServerError::PersistenceError as i32))
+        (Some(100), Some(ServerError::ServiceNotReady as i32))
     );
     client.send(&mut world, 1, 2, "c");
     client.expect(&mut world, Type::SendError);
     client.say(&mut world, &say::producer(&topic, 2, 101, None));
-    client.expect_error(&mut world, 101, ServerError::PersistenceError);
+    client.expect_error(&mut world, 101, ServerError::ServiceNotReady);
     let subscribe = say::subscribe(&topic, "new", false, 8, 102);
     client.send_subscribe(&mut world, subscribe);
-    client.expect_error(&mut world, 102, ServerError::PersistenceError);
+    client.expect_error(&mut world, 102, ServerError::ServiceNotReady);
     client.say(&mut world, &say::unsubscribe(7, 103, false));
-    client.expect_error(&mut world, 103, ServerError::PersistenceError);
+    client.expect_error(&mut world, 103, ServerError::ServiceNotReady);
     assert_eq!((world.totals().producers, world.totals().consumers), (1, 0));
     assert!(world.is_open(client.peer));
 }

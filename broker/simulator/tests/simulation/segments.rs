@@ -183,7 +183,10 @@ fn a_subscription_that_cannot_be_stored_gets_no_cursor_and_an_error_that_clients
     world.fail_next_write("the disk is full");
     world.run_until_idle();
     world.elapse(2250);
-    assert_eq!(client.error(&mut world, 100).0, ServerError::MetadataError);
+    assert_eq!(
+        client.error(&mut world, 100).0,
+        ServerError::ServiceNotReady
+    );
     assert!(world.stats(PARENT).subscriptions.is_empty());
     client.subscribe_with(&mut world, at_latest(PARENT, true));
     client.say(&mut world, &say::unsubscribe(1, 9, false));
@@ -463,7 +466,7 @@ fn producers_hear_of_a_seal_only_with_the_children() {
     new.say(world, &say::producer(PARENT, 1, 5, None));
     world.pass(10_000, 500);
     old.expect_silence(world);
-    new.expect_error(world, 5, ServerError::MetadataError);
+    new.expect_error(world, 5, ServerError::ServiceNotReady);
     new.say(world, &say::producer(PARENT, 1, 6, None));
     new.expect_silence(world);
     world.apply_metadata(RECORD, split_record());

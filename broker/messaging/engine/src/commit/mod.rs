@@ -21,9 +21,9 @@ mod write_times;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::error_code;
 use bytes::Bytes;
 use vela_limiter::{Account, Kind, Owner};
-use vela_proto::ServerError;
 
 use self::catch_up::CatchUpReadBudget;
 pub(crate) use self::checkpoint::{Checkpoint, CopyOnWriteTopicState};
@@ -470,7 +470,7 @@ impl CommitLog {
             }
             Some(_) => BROKEN,
         };
-        Some((ServerError::PersistenceError, text))
+        Some((error_code::TEMPORARY, text))
     }
 
     /// Returns whether the log has failed permanently.

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use vela_limiter::{FixedShares, Owner};
-use vela_proto::ServerError;
 
 use crate::admin::calls::WAIT_MS;
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::{
     EngineMessage, ProducerConsumerKey, ProducerOrConsumerRef, ShardAndCoreId, ShardId,
     TopicCommand,
@@ -136,12 +136,8 @@ impl TopicAttachShardWaitQueue {
             "Topic {} is not served by this broker at present: look it up again",
             waiter.opening.topic()
         );
-        let error = match cx.routing.stuck_refusal(waiter.shard) {
-            // Avoid `ServiceNotReady` here: clients would repeatedly close the connection,
-            // disrupting all other topics on it.
-            Some(text) => (ServerError::MetadataError, text),
-            None => (ServerError::ServiceNotReady, text),
-        };
+        let text = cx.routing.stuck_refusal(waiter.shard).unwrap_or(text);
+        let error = (error_code::TEMPORARY, text);
         self.commands
             .refuse(cx, waiter.client, &waiter.opening, error);
     }

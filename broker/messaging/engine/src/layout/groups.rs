@@ -35,7 +35,7 @@ pub(crate) fn too_many(group: &ConsumerGroupName) -> (ServerError, String) {
         "The group {} of {} has {MAX_MEMBERS} consumers, which is the limit",
         group.subscription, group.topic
     );
-    (ServerError::TooManyRequests, text)
+    (ServerError::NotAllowedError, text)
 }
 
 #[derive(Debug)]

@@ -221,7 +221,7 @@ impl ClusterConsumerGroupRegistry {
                 Err(too_many(&name))
             }
             None if !self.locals.allows(owner_of(&name.topic), 1) => Err((
-                ServerError::TooManyRequests,
+                ServerError::NotAllowedError,
                 format!(
                     "The broker has {MAX_RECORDS} consumers in groups on this core, which is the limit"
                 ),

@@ -23,6 +23,7 @@ use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest, SchemaReques
 use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
 use crate::context::{EngineContext, MetadataRequest, MetadataWriteError, MetadataWriteRequester};
 use crate::cost;
+use crate::error_code;
 use crate::message::{SessionMessage, ShardMessage};
 use crate::time::Now;
 use vela_base::invariant::broken;
@@ -63,7 +64,7 @@ impl PerCoreSchemaRegistry {
                 self.waiting.total(),
                 self.waiting_bytes.total()
             );
-            return answer(cx, &request, Err((ServerError::ServiceNotReady, text)));
+            return answer(cx, &request, Err((error_code::TEMPORARY, text)));
         }
         let asker = asker(&request.id);
         if let Err(cause) = cx
@@ -130,7 +131,7 @@ impl PerCoreSchemaRegistry {
                         continue;
                     }
                     let text = "The topic's schema keeps changing; try again".to_owned();
-                    answer(cx, request, Err((ServerError::ServiceNotReady, text)));
+                    answer(cx, request, Err((error_code::TEMPORARY, text)));
                 }
                 SchemaRequestAction::Fetch(version, key) => {
                     self.fetch(cx, id, (version, key), waiting, tries);
@@ -315,7 +316,7 @@ impl PerCoreSchemaRegistry {
         };
         let (mut waiting, tries) = (busy.waiting, busy.tries);
         let read = match (busy.state, result) {
-            (_, Err(text)) => return self.fail(cx, waiting, ServerError::MetadataError, &text),
+            (_, Err(text)) => return self.fail(cx, waiting, error_code::TEMPORARY, &text),
             (SchemaReadState::Reading { stale, copied }, _) if stale => {
                 return self.read(cx, id, copied, waiting, tries);
             }
@@ -411,7 +412,7 @@ impl PerCoreSchemaRegistry {
             }
             Err(MetadataWriteError::NotMade(text) | MetadataWriteError::Failed(text)) => {
                 self.cache.remove(&id);
-                return self.fail(cx, waiting, ServerError::MetadataError, &text);
+                return self.fail(cx, waiting, error_code::TEMPORARY, &text);
             }
         };
         if let Some((request, _)) = waiting.front() {

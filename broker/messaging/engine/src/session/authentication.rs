@@ -11,6 +11,7 @@ use super::{ConnectionStage, PerCoreSessions, Session};
 use crate::admin::web_login;
 use crate::authentication::{AuthError, AuthRequest, Credentials, VerifiedIdentity};
 use crate::context::{ConnId, EngineContext};
+use crate::error_code;
 use crate::message::ClientSessionRef;
 use crate::principal::{PeerCertificate, Principal};
 use crate::reply;
@@ -412,7 +413,7 @@ impl PerCoreSessions {
             }
             Err(AuthError::Unavailable) => {
                 let text = "Credentials cannot be verified at the moment; try again";
-                session.refuse_connection(cx, ServerError::ServiceNotReady, text);
+                session.refuse_connection(cx, error_code::TEMPORARY, text);
             }
         }
         if let Some(due) = session.authentication.as_ref().and_then(|auth| auth.due) {

@@ -12,6 +12,7 @@ use super::{
     addresses, migration, misdirection,
 };
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{
     ProducerConsumerEvent, ProducerOrConsumerRef, SendReceiptContext, TopicCommand,
@@ -123,7 +124,7 @@ impl Session {
             let text = "The producer was closed while it was being opened: open it again";
             return self
                 .conn
-                .send_error(cx, request_id, ServerError::ServiceNotReady, text);
+                .send_error(cx, request_id, error_code::TEMPORARY, text);
         }
         let answer = open.producer_success(request_id);
         opened(&mut self.producers, client, open);
@@ -176,7 +177,7 @@ impl Session {
         self.conn.send_error(cx, request_id, error, message);
         let is_cpp = self.conn.peer.is_cpp();
         // A later SUBSCRIBE may have taken the consumer id, and must not be closed.
-        if is_cpp && error == ServerError::ServiceNotReady && !self.consumers.contains_key(&id) {
+        if is_cpp && error == error_code::TEMPORARY && !self.consumers.contains_key(&id) {
             self.notify_closed(
                 cx,
                 &reply::close_consumer(id, reply::BrokerServiceUrls::default()),
@@ -263,7 +264,7 @@ impl Session {
             if let Some(producer) = self.producers.get_mut(&client.id)
                 && producer.incarnation == client.incarnation
             {
-                producer.failed |= error == ServerError::PersistenceError;
+                producer.failed |= error_code::causes_resend(error);
             }
             let sequence = send.error_sequence();
             return self

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::authorization::Operation;
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::{
     AccessMode, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer, SchemaCheckState, SubType,
     TopicCommand, is_reserved_subscription,
@@ -43,7 +44,7 @@ impl Session {
                 "Namespace {} of topic {name} is not served here; create it or look the topic up again",
                 name.namespace()
             );
-            return Err((ServerError::ServiceNotReady, text));
+            return Err((error_code::TEMPORARY, text));
         }
         let (served, kind, setting) = match name.domain() {
             TopicDomain::Persistent => (
@@ -90,7 +91,7 @@ impl Session {
         ))
     }
 
-    /// After PersistenceError the Java client repeats PRODUCER on the same connection without closing the producer, and
+    /// After a temporary SEND_ERROR the Java client repeats PRODUCER on the same connection without closing the producer, and
     /// resends in order. That needs a new producer, because the old one stores nothing more.
     fn drop_failed_producer(&mut self, cx: &mut EngineContext, id: u64) {
         if let Some(old) = self.producers.get(&id)
@@ -125,7 +126,7 @@ impl Session {
                 let text = format!("Producer {id} is still being created on this connection");
                 return self
                     .conn
-                    .send_error(cx, request_id, ServerError::ServiceNotReady, text);
+                    .send_error(cx, request_id, error_code::TEMPORARY, text);
             }
             Some(ProducerOrConsumerLifecycleStage::Open(open)) => {
                 let answer = open.producer_success(request_id);
@@ -240,7 +241,7 @@ impl Session {
                 let text = format!("Consumer {id} is still being created on this connection");
                 return self
                     .conn
-                    .send_error(cx, request_id, ServerError::ServiceNotReady, text);
+                    .send_error(cx, request_id, error_code::TEMPORARY, text);
             }
             Some(ProducerOrConsumerLifecycleStage::Open(_)) => {
                 return self.conn.send(cx, &reply::success(request_id));
@@ -420,7 +421,8 @@ fn check_subscribe(
     let limit = cx.settings.max_consumer_metadata_size as usize;
     if size > limit {
         return not_allowed(format!(
-            "Consumer metadata is {size} bytes, maxConsumerMetadataSize is {limit}. A selector of up to 8 KiB does not count"
+            "Consumer metadata is {size} bytes, maxConsumerMetadataSize is {limit}. A selector of up to {} bytes does not count",
+            vela_selector::LENGTH_MAX
         ));
     }
     check_name("Subscription", Some(&subscribe.subscription))?;

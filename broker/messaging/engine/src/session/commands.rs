@@ -3,7 +3,7 @@
 
 use vela_codec::{Frame, decode_command};
 use vela_limiter::Kind;
-use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
+use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
 use super::memory::{self, ConnectionMemoryCharge};
 use super::{
@@ -11,6 +11,7 @@ use super::{
     rechecks, scalable_lists, schemas, transactions, unsupported,
 };
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::{ProducerOrConsumerRef, SeekTarget, ShardAndCoreId, TopicCommand};
 use crate::reply;
 use crate::time::Now;
@@ -124,11 +125,7 @@ impl Session {
         match ConnectionMemoryCharge::reserve(cx, memory::owner(self, Kind::Connections)) {
             Ok(charge) => self.charge = charge,
             Err(cause) => {
-                return self.refuse_connection(
-                    cx,
-                    ServerError::ServiceNotReady,
-                    &cause.to_string(),
-                );
+                return self.refuse_connection(cx, error_code::TEMPORARY, &cause.to_string());
             }
         }
         self.conn.stage = ConnectionStage::Connected;
@@ -189,7 +186,7 @@ impl Session {
             Some((route, client)) => cx.post_to_topic(route, message(client)),
             None => self
                 .conn
-                .send_error(cx, request_id, ServerError::MetadataError, NO_CONSUMER),
+                .send_error(cx, request_id, error_code::NO_CONSUMER, NO_CONSUMER),
         }
     }
 
@@ -222,7 +219,7 @@ impl Session {
                 let text = "SEEK needs a message id or a publish time";
                 return self
                     .conn
-                    .send_error(cx, request_id, ServerError::MetadataError, text);
+                    .send_error(cx, request_id, error_code::FAILED_CALL, text);
             }
         };
         self.forward_request(cx, id, request_id, |client| TopicCommand::Seek {

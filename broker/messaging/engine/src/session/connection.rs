@@ -10,6 +10,7 @@ use super::peer::ConnectedClientInfo;
 use super::rechecks::{self, StaleMetadataRetries};
 use crate::admin::replication;
 use crate::context::{ConnId, EngineContext};
+use crate::error_code;
 use crate::message::ClientSessionRef;
 use crate::output::OutboundFrameQueue;
 use crate::reply;
@@ -96,6 +97,8 @@ impl SessionConnection {
         if !self.rechecks.is_empty() && rechecks::withholds(self, cx, command) {
             return;
         }
+        let adapted = error_code::for_client(self.peer.library, command);
+        let command = adapted.as_ref().unwrap_or(command);
         self.out.encode(|buf| encode::command(command, buf));
         self.mark_output_pending(cx);
     }

@@ -270,7 +270,7 @@ pub(super) fn admit(
     let text = format!(
         "The connection follows {count} topics and groups, maxClientsPerConnection is {limit}: close some, or open another connection"
     );
-    Err((ServerError::TooManyRequests, text))
+    Err((ServerError::NotAllowedError, text))
 }
 
 /// Returns whether the id of a client's SCALABLE_TOPIC_LOOKUP still refers to `topic`.

@@ -13,6 +13,7 @@ use crate::admin::{
 };
 use crate::context::EngineContext;
 use crate::cost;
+use crate::error_code;
 use crate::layout::ordinary;
 use crate::message::{
     CrossBrokerOperationMessage, PendingOwnerLookup, PendingTopicLookup, ShardMessage,
@@ -66,7 +67,7 @@ pub(super) fn partitioned_metadata(
         // The partition is being added. Another broker may already have the new partition count,
         // and have told the client.
         PartitionNameCheckResult::Beyond if let Some(text) = cx.metadata.closed(&name) => {
-            Err((ServerError::MetadataError, text))
+            Err((error_code::TEMPORARY, text))
         }
         PartitionNameCheckResult::Beyond => {
             let text = format!("{name} is beyond the last partition of {}", name.base());
@@ -218,7 +219,7 @@ fn owner_of(
     if let Some(text) = cx.routing.stuck_refusal(lookup.shard) {
         return Some(reply::lookup_failed(
             lookup.request_id,
-            ServerError::MetadataError,
+            error_code::TEMPORARY,
             text,
         ));
     }
@@ -258,7 +259,7 @@ impl PerCoreSessions {
         match recorded {
             Ok(()) => answer_or_wait(conn, cx, lookup),
             Err(text) => {
-                let error = ServerError::MetadataError;
+                let error = error_code::TEMPORARY;
                 conn.send(cx, &reply::lookup_failed(lookup.request_id, error, text));
             }
         }
@@ -280,8 +281,7 @@ impl PerCoreSessions {
                 "Shard {} of the topic is moving, or its broker does not answer; try again",
                 lookup.shard
             );
-            // After ServiceNotReady clients would close the connection, with all topics on it.
-            reply::lookup_failed(lookup.request_id, ServerError::MetadataError, text)
+            reply::lookup_failed(lookup.request_id, error_code::TEMPORARY, text)
         };
         let answer = owner_of(conn, cx, lookup).or_else(|| give_up.then(failure));
         let Some(answer) = answer else {
@@ -303,7 +303,7 @@ impl PerCoreSessions {
             && is_current(session, asked.lookup, asked.topic.as_str())
             && session.lookups.remove(&asked.lookup).is_some()
         {
-            let failure = (ServerError::MetadataError, text);
+            let failure = (error_code::TEMPORARY, text);
             answer_partitions(session, cx, asked.lookup, Err(failure));
             session.resume_if_unblocked(cx, now);
         }
@@ -371,10 +371,6 @@ impl PerCoreSessions {
         }
         let known = cx.metadata.partitions(topic.base());
         let known = known.or(cx.metadata.is_scalable(topic).then_some(0));
-        let again = match cx.cluster {
-            Some(_) => ServerError::MetadataError,
-            None => ServerError::ServiceNotReady,
-        };
         let answer = match answer {
             _ if let Some(count) = known => Ok(count),
             AdminResponse::Done if let Some(count) = asked.partitions => Ok(count),
@@ -392,10 +388,10 @@ impl PerCoreSessions {
                 Err((ServerError::NotAllowedError, text))
             }
             AdminResponse::Failed(text) | AdminResponse::Crowded(text) => {
-                Err((ServerError::MetadataError, text))
+                Err((error_code::TEMPORARY, text))
             }
             _ => check_namespace(cx, topic).and(Err((
-                again,
+                error_code::TEMPORARY,
                 "The topic is being created; try again".to_owned(),
             ))),
         };

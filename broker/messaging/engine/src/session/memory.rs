@@ -10,6 +10,7 @@ use super::{
 use crate::client::SubType;
 use crate::context::EngineContext;
 use crate::cost;
+use crate::error_code;
 use crate::message::{OpenConsumer, OpenProducer};
 use crate::time::Now;
 
@@ -125,7 +126,12 @@ pub(super) fn of_consumer(
         Owner::consumers_of(open.topic.tenant()),
         bytes,
     );
-    Ok((Box::new(open), charge.map_err(cost::refusal)?))
+    let charge = charge.map_err(|cause| match open.is_pump {
+        // After this code the replicator reports why it waits.
+        true => (error_code::OF_REPLICATOR, cause.to_string()),
+        false => cost::refusal(cause),
+    })?;
+    Ok((Box::new(open), charge))
 }
 
 /// Closes a connection whose client has stopped reading while other connections wait for its output

@@ -7,6 +7,7 @@ use vela_proto::ServerError;
 
 use super::{ProducerOrConsumerSlot, Session};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::ShardAndCoreId;
 use crate::time::Now;
 
@@ -35,7 +36,7 @@ pub(super) fn note_refusal(
     now: Now,
 ) {
     let is_absent = removed.is_some_and(|it| it.route.shard == ShardAndCoreId::WAITING);
-    if !is_absent || error != ServerError::ServiceNotReady {
+    if !is_absent || error != error_code::TEMPORARY {
         return;
     }
     let (series, now) = (&mut session.misdirection.series, (now.ms / 1000) as u32);

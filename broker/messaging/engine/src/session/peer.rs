@@ -9,6 +9,7 @@ use vela_proto::{CommandConnect, CommandProducer, ServerError};
 
 use super::ClientRequestRejection;
 use crate::admin::ClientConnectionInfo;
+use crate::error_code::ClientLibrary;
 use crate::message::ReplicatorDedupMode;
 use crate::name::{TopicDomain, TopicName};
 
@@ -25,6 +26,7 @@ pub(super) struct ConnectedClientInfo {
     pub(super) version: i32,
     /// The client's version string, used in statistics and to recognize client libraries.
     pub(super) client_version: Box<str>,
+    pub(super) library: ClientLibrary,
     /// Whether the client closes its whole connection over an error of one topic. See
     /// [`is_brittle`].
     pub(super) brittle: bool,
@@ -40,6 +42,7 @@ impl ConnectedClientInfo {
             address,
             version: 0,
             client_version: Box::default(),
+            library: ClientLibrary::Other,
             brittle: false,
             replicator: ReplicatorDedupMode::BySequenceId,
             reads_entry_metadata: false,
@@ -56,13 +59,11 @@ impl ConnectedClientInfo {
     /// Returns whether the client is the C++ library, on which the Python and Node clients are
     /// built.
     pub(super) fn is_cpp(&self) -> bool {
-        self.client_version.starts_with("Pulsar-CPP")
+        self.library == ClientLibrary::Cpp
     }
 
     pub(super) fn is_go(&self) -> bool {
-        ["Pulsar-Go", "Pulsar Go"]
-            .iter()
-            .any(|it| self.client_version.starts_with(it))
+        self.library == ClientLibrary::Go
     }
 
     /// Returns whether the client is one of Apache Pulsar's libraries for Java, C++ and Go.
@@ -105,7 +106,8 @@ impl ConnectedClientInfo {
     pub(super) fn identify(&mut self, connect: &CommandConnect) {
         self.version = connect.protocol_version.unwrap_or(0).min(PROTOCOL_VERSION);
         self.client_version = connect.client_version.chars().take(VERSION_MAX).collect();
-        self.brittle = is_brittle(connect);
+        self.library = library_of(connect);
+        self.brittle = is_brittle(self.library, &self.client_version);
         if let Some(flags) = &connect.feature_flags {
             self.reads_entry_metadata =
                 flags.supports_broker_entry_metadata() && self.version >= ENTRY_METADATA_VERSION;
@@ -122,14 +124,33 @@ impl ConnectedClientInfo {
 /// The C++ client, and the Python and Node clients built on it, do so on REACHED_END_OF_TOPIC and
 /// SEND_ERROR (except `ChecksumError`). The Go client does so on REACHED_END_OF_TOPIC and most
 /// SEND_ERRORs, and a Go producer whose message is rejected receives no further response.
-fn is_brittle(connect: &CommandConnect) -> bool {
-    let version = connect.client_version.as_str();
-    let named = ["Pulsar-CPP", "Pulsar-Go", "Pulsar Go"];
-    // Before 3.1 the C++ client sent a bare version number, as the Java client did. Java sets this flag since 2.8.
-    let java = connect
-        .feature_flags
-        .as_ref()
-        .is_some_and(|flags| flags.supports_broker_entry_metadata == Some(true));
-    named.iter().any(|name| version.starts_with(name))
-        || version.starts_with(|first: char| first.is_ascii_digit()) && !java
+fn is_brittle(library: ClientLibrary, version: &str) -> bool {
+    match library {
+        ClientLibrary::Cpp | ClientLibrary::Go => true,
+        ClientLibrary::Java | ClientLibrary::DotNet => false,
+        ClientLibrary::Other => is_bare_number(version),
+    }
+}
+
+/// Before 3.1 the C++ client sent a bare version number, as the Java client did.
+fn is_bare_number(version: &str) -> bool {
+    version.starts_with(|first: char| first.is_ascii_digit())
+}
+
+fn library_of(connect: &CommandConnect) -> ClientLibrary {
+    const NAMES: [(&str, ClientLibrary); 5] = [
+        ("Pulsar-Java", ClientLibrary::Java),
+        ("Pulsar-CPP", ClientLibrary::Cpp),
+        ("Pulsar-Go", ClientLibrary::Go),
+        ("Pulsar Go", ClientLibrary::Go),
+        ("DotPulsar", ClientLibrary::DotNet),
+    ];
+    let (version, flags) = (&connect.client_version, connect.feature_flags.as_ref());
+    // Java sets this flag since 2.8.
+    let has_flag = flags.is_some_and(|it| it.supports_broker_entry_metadata());
+    match NAMES.iter().find(|(name, _)| version.starts_with(name)) {
+        Some((_, library)) => *library,
+        None if is_bare_number(version) && has_flag => ClientLibrary::Java,
+        None => ClientLibrary::Other,
+    }
 }

@@ -17,6 +17,7 @@ use vela_proto::{BaseCommand, ServerError, base_command::Type};
 use super::{ClientRequestRejection, ConnectionStage, PerCoreSessions, Session, SessionConnection};
 use super::{authorization, memory, transactions, turns};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::reply;
 use crate::time::Now;
 
@@ -429,11 +430,9 @@ fn refuse_unconfirmed(
     {
         return refuse(conn, cx, request, (error, text));
     }
-    let retriable = match request.kind {
-        Type::Producer | Type::Subscribe => ServerError::ServiceNotReady,
-        _ if request.transaction.is_some() => ServerError::TransactionCoordinatorNotFound,
-        // After ServiceNotReady for a lookup, clients would close the connection.
-        _ => ServerError::MetadataError,
+    let retriable = match request.transaction {
+        Some(_) => ServerError::TransactionCoordinatorNotFound,
+        None => error_code::TEMPORARY,
     };
     // Omit the original error's name, because the Go client gives up if it finds that in the text.
     let text = format!(
@@ -471,7 +470,7 @@ fn refuse(
     // After `ServiceNotReady`, the C++ client resubscribes only if it gets CLOSE_CONSUMER. See
     // `Session::refuse_consumer`.
     if let Some(ClientChosenId::Consumer(id)) = request.subject
-        && error == ServerError::ServiceNotReady
+        && error == error_code::TEMPORARY
         && conn.peer.is_cpp()
     {
         conn.send(

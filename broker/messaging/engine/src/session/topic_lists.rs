@@ -10,6 +10,7 @@ use vela_proto::{self as proto, ServerError, command_get_topics_of_namespace::Mo
 use self::listing::{PendingTopicListing, TopicListingPurpose, pattern_fingerprint};
 use super::{ConnectionStage, PerCoreSessions, SessionConnection, WRITTEN_BELOW};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::{CpuCoreMessage, CrossBrokerOperationMessage, TopicListScope};
 use crate::name::{MAX_ENTITY, TopicDomain, TopicName};
 use crate::reply;
@@ -198,7 +199,7 @@ impl SessionTopicListState {
         let Some(listing) = self.listing.take() else {
             return broken!("{:?} is refused a list that it has not asked for", conn.me);
         };
-        self.refuse(conn, cx, &listing, ServerError::MetadataError, text);
+        self.refuse(conn, cx, &listing, error_code::TEMPORARY, text);
     }
 
     fn refuse(

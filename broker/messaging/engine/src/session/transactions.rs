@@ -14,6 +14,7 @@ use crate::admin::transactions::{
 use crate::admin::{AdminResponse, InternalAdminCaller};
 use crate::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::layout::ordinary;
 use crate::message::{AckedId, SendTransactionInfo, StaticServerError, TransactionalAck};
 use crate::name::TopicName;
@@ -179,7 +180,7 @@ pub(super) fn command(
             let connect = command.tc_client_connect_request?;
             let found = coordinator(connect.tc_id)
                 .map(drop)
-                .map_err(|(_, text)| (ServerError::ServiceNotReady, text));
+                .map_err(|(_, text)| (error_code::TEMPORARY, text));
             let response = response(asked(connect.request_id, (0, 0)), found);
             session.conn.send(cx, &response);
             return Some(());
@@ -458,14 +459,13 @@ fn failure(
         AdminResponse::NotAllowed(text) => (ServerError::NotAllowedError, text),
         // `TransactionCoordinatorNotFound` is the only error after which the Java client retries
         // the command.
-        AdminResponse::Crowded(text) | AdminResponse::Conflict(text) => {
-            (ServerError::TransactionCoordinatorNotFound, text)
-        }
+        AdminResponse::Crowded(text)
+        | AdminResponse::Conflict(text)
+        | AdminResponse::Failed(text) => (ServerError::TransactionCoordinatorNotFound, text),
         AdminResponse::NotOwner => (
             ServerError::TransactionCoordinatorNotFound,
             "The shard has moved; try again".into(),
         ),
-        AdminResponse::Failed(text) => (ServerError::PersistenceError, text),
         other => {
             vela_base::broken!("{other:?} answers a command of a transaction");
             (

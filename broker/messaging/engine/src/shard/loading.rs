@@ -14,12 +14,12 @@ use vela_log::idle::large::LOAD_COPIES;
 use vela_log::idle::weight::SUBSCRIPTION_BYTES;
 use vela_log::wal::WalError;
 use vela_log::{REMEDY, TopicId};
-use vela_proto::ServerError;
 
 use super::{Shard, ShardContext};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
 use crate::compaction::delete_companion;
 use crate::cost;
+use crate::error_code;
 use crate::keys::TopicKey;
 use crate::message::{ProducerOrConsumerRef, ShardMessage};
 use crate::name::TopicName;
@@ -350,15 +350,8 @@ fn refuse(
     let text = |name: &TopicName| format!("Topic {name} cannot be loaded: {why}");
     match waiter {
         TopicLoadWaiter::Opening { client, .. } => {
-            // For a lasting failure, avoid `ServiceNotReady`: clients would repeatedly close the
-            // connection, disrupting all its topics.
-            let error = if lasts {
-                ServerError::PersistenceError
-            } else {
-                ServerError::ServiceNotReady
-            };
             if let Some((opening, _)) = shard.clients.take_opening(client) {
-                let error = (error, text(opening.topic()));
+                let error = (error_code::TEMPORARY, text(opening.topic()));
                 shard.clients.refuse(cx.engine, client, &opening, error);
             }
         }

@@ -9,6 +9,7 @@ use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext, unloading};
 use crate::admin::{ShardTopicList, TopicNameRange};
 use crate::cost;
+use crate::error_code;
 use crate::keys::TopicKey;
 use crate::message::{
     ClientSessionRef, OpenConsumer, PendingTopicLookup, ProducerOrConsumerRef, SchemaCheckState,
@@ -50,10 +51,10 @@ fn check_subscribe(
         && !rates.admit(consumer, rate, lapses, cx.now)
     {
         let text = format!(
-            "Subscribe limited by subscribe rate limit per consumer: subscribeRate of {} is {} in {} s",
+            "Subscribe limited by subscribe rate limit per consumer: subscribeRate of {} is {} in {} s; try again",
             open.topic, rate.attempts, rate.period_seconds
         );
-        return Err((ServerError::NotAllowedError, text));
+        return Err((error_code::TEMPORARY, text));
     }
     new_dispatcher(cx.engine, open).map(drop)
 }
@@ -106,7 +107,7 @@ impl Shard {
             .closed(name)
             .filter(|_| cx.engine.metadata.being_deleted(name).is_none());
         if let Some(error) = unfinished
-            .map(|text| (ServerError::ServiceNotReady, text))
+            .map(|text| (error_code::TEMPORARY, text))
             .or(unlisted)
             && !self.is_draining()
         {
@@ -150,7 +151,7 @@ impl Shard {
         };
         let found = match (refusal, self.topics.named(name)) {
             _ if self.is_draining() => Err(moving_error(name)),
-            (Some(text), _) => Err((ServerError::ServiceNotReady, text)),
+            (Some(text), _) => Err((error_code::TEMPORARY, text)),
             (None, Some(key)) => Ok(key),
             (None, None) if let Some(id) = self.idle_id(name) => {
                 let consumes = matches!(opening, TopicAttachRequest::Consumer(_));
@@ -220,14 +221,14 @@ impl Shard {
         opening: TopicAttachRequest,
         obstacle: TopicCreationBlockReason,
     ) {
-        use ServerError::{MetadataError, NotAllowedError, ServiceNotReady};
+        use {ServerError::NotAllowedError, error_code::TEMPORARY};
         let (waits, error) = match obstacle {
             TopicCreationBlockReason::Held(_) => {
-                (true, (MetadataError, being_created(opening.topic())))
+                (true, (TEMPORARY, being_created(opening.topic())))
             }
-            TopicCreationBlockReason::Unlisted(text) => (true, (MetadataError, text)),
+            TopicCreationBlockReason::Unlisted(text) => (true, (TEMPORARY, text)),
             TopicCreationBlockReason::OtherKind(text) => (false, (NotAllowedError, text)),
-            TopicCreationBlockReason::Closed(text) => (false, (ServiceNotReady, text)),
+            TopicCreationBlockReason::Closed(text) => (false, (TEMPORARY, text)),
         };
         let clients = &mut self.clients;
         match waits {
@@ -334,7 +335,7 @@ impl Shard {
         if !is_logged && self.topics.find_mut(key).is_none() {
             // The schemas were deleted with the topic.
             let text = format!("Topic {} was deleted meanwhile; try again", opening.topic());
-            decided = Err((ServerError::ServiceNotReady, text));
+            decided = Err((error_code::TEMPORARY, text));
         }
         match (decided, &mut opening) {
             (Ok(version), TopicAttachRequest::Producer(open)) => {

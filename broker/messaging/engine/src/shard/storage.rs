@@ -9,7 +9,6 @@ use vela_log::sorted::BackgroundIoTask;
 use vela_log::wal::{DiskSpaceState, WalError, WalSegment};
 use vela_log::{REMEDY, TopicId};
 use vela_metadata::Table;
-use vela_proto::ServerError;
 
 use super::damage::DamagedDataLocation;
 use super::directory::LoadedTopicMap;
@@ -17,6 +16,7 @@ use super::{Shard, ShardContext, definitions, loading};
 use crate::admin::AdminResponse;
 use crate::commit::{AfterCommitAction, BROKEN, CopyOnWriteTopicState, TopicLoadAction};
 use crate::context::{MetadataRequest, MetadataWriteRequester};
+use crate::error_code;
 use crate::message::SessionMessage;
 use crate::timers::ShardTimerAction;
 use crate::topic::admin::metrics::note_age;
@@ -339,7 +339,7 @@ impl Shard {
             } => {
                 for receipt in &run {
                     cx.engine
-                        .refuse_send(receipt.send, (ServerError::PersistenceError, BROKEN));
+                        .refuse_send(receipt.send, (error_code::TEMPORARY, BROKEN));
                 }
                 self.with_topic(cx, topic, |topic, cx| {
                     topic.sends_answered(cx, producer, run.len())

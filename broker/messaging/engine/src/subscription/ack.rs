@@ -7,6 +7,7 @@ use super::pending_acks::PendingAckRequeueReason;
 use super::selection::excerpts::FilteredBatchAckMapper;
 use super::{Subscription, TopicLogView, masked, memory, recall, selection};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
 use crate::time::Now;
@@ -25,7 +26,7 @@ pub(super) const WIDE_SET: StaticServerError = (
     ServerError::UnknownError,
     "the ack set is wider than the batch can be",
 );
-const RESETTING: StaticServerError = (ServerError::UnknownError, "the subscription is being reset");
+const RESETTING: StaticServerError = (error_code::TEMPORARY, "the subscription is being reset");
 /// Maximum number of 64-bit words in the ack set of an undelivered entry whose batch size is
 /// unknown. This covers twice the clients' default batch size.
 pub(super) const UNCHECKED_WORDS: usize = 32;

@@ -24,7 +24,7 @@ use vela_log::{self as log, CursorRole, Position, TopicState};
 /// advances over in one step.
 const CATCH_UP_MAX: usize = 4096;
 const TOO_MANY: StaticServerError = (
-    ServerError::TooManyRequests,
+    ServerError::NotAllowedError,
     "too many compacted messages are acknowledged out of order: acknowledge the oldest one",
 );
 

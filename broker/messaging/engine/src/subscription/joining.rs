@@ -8,6 +8,7 @@ use super::dispatcher::Dispatcher;
 use super::sticky::HashSlotAssignmentError;
 use crate::client::{ClientSessionRef, ProducerOrConsumerRef, SubType};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::keys::{ConsumerKey, SlabKey};
 use crate::message::OpenConsumer;
 use crate::time::Now;
@@ -48,7 +49,7 @@ impl Subscription {
             let text = format!(
                 "{named} is being reset and {MAX_WAITING} consumers wait for it; try again"
             );
-            return ConsumerAdmissionResult::Refused(ServerError::ServiceNotReady, text);
+            return ConsumerAdmissionResult::Refused(error_code::TEMPORARY, text);
         }
         if self.resetting {
             return ConsumerAdmissionResult::Later;

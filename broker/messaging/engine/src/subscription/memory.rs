@@ -7,13 +7,13 @@
 
 use vela_limiter::{Account, Charge, Kind, Owner, Promise};
 use vela_log::{Position, TopicState};
-use vela_proto::ServerError;
 
 use super::Subscription;
 use super::ack::is_next_whole_entry;
 use super::dispatch::TURN_ENTRIES;
 use super::dispatcher::Dispatcher;
 use super::leftovers::DeferredDropQueue;
+use crate::error_code;
 use crate::message::{AckedId, StaticServerError};
 use crate::name::{TopicDomain, TopicName};
 
@@ -59,7 +59,7 @@ const RETRY_MS: u64 = 250;
 pub(super) const POSITION_BYTES: usize = 40;
 
 pub(super) const NO_ROOM: StaticServerError = (
-    ServerError::ServiceNotReady,
+    error_code::TEMPORARY,
     "the broker is short of memory for acknowledgments out of order (memoryLimit): acknowledge older messages first",
 );
 

@@ -15,6 +15,7 @@ use vela_log::TopicId;
 use vela_proto::ServerError;
 
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey, TopicKey};
 use crate::message::{
     ClientSessionRef, LivenessProbeRequester, OpenConsumer, OpenProducer, ProducerConsumerEvent,
@@ -390,7 +391,7 @@ impl ProducerConsumerRegistry {
                     TopicCommand::Publish { run, .. } => {
                         answer_sends(cx, &run, |send| SessionMessage::SendRefused {
                             send,
-                            error: ServerError::ServiceNotReady,
+                            error: error_code::TEMPORARY,
                             message: "the producer was closed before it was open",
                         })
                     }
@@ -458,14 +459,14 @@ pub(crate) fn answer_unknown(cx: &mut EngineContext, command: TopicCommand) {
         | TopicCommand::Seek { request_id, .. }
         | TopicCommand::LastMessageId { request_id, .. }
         | TopicCommand::ConsumerStats { request_id, .. } => {
-            let (error, text) = (ServerError::MetadataError, "The consumer is gone");
+            let (error, text) = (error_code::NO_CONSUMER, "The consumer is gone");
             return cx.reply(client.session, reply::error(request_id, error, text));
         }
         TopicCommand::Reserve {
             request_id: Some(request_id),
             ..
         } => {
-            let error = Some((ServerError::ConsumerNotFound, "The consumer is gone"));
+            let error = Some((error_code::NO_CONSUMER, "The consumer is gone"));
             return cx.post_to_session(
                 client.session,
                 SessionMessage::Acked {
@@ -493,7 +494,7 @@ pub(crate) fn answer_unknown(cx: &mut EngineContext, command: TopicCommand) {
 /// look the topic up again.
 pub(crate) fn moving_error(topic: &TopicName) -> TopicAttachError {
     let text = format!("Topic {topic} is moving; try again");
-    (ServerError::ServiceNotReady, text)
+    (error_code::TEMPORARY, text)
 }
 
 /// The host of `host:port`.

@@ -12,6 +12,7 @@ use super::{Topic, TopicContext, reads, replicated_subscriptions, transactions};
 use crate::admin::{AdminResponder, AdminResponse};
 use crate::commit::{AfterCommitAction, AfterCommitResponse, BROKEN};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{
     AckPart, ProducerConsumerEvent, ProducerOrConsumerRef, SessionMessage, StaticServerError,
@@ -330,7 +331,7 @@ pub(crate) fn respond(
                         topic.mark_dirty(cx.dirty);
                     }
                     _ => {
-                        let error = ServerError::ServiceNotReady;
+                        let error = error_code::TEMPORARY;
                         let message =
                             "The consumer was closed while it was being opened: subscribe again"
                                 .into();
@@ -386,7 +387,7 @@ pub(crate) fn respond_failed(
     cx: &mut TopicContext<'_>,
     response: AfterCommitResponse,
 ) {
-    let error = ServerError::PersistenceError;
+    let error = error_code::TEMPORARY;
     match response {
         AfterCommitResponse::Client { client, event } => fail_opening(topic, cx, client, event),
         AfterCommitResponse::Acked {
@@ -429,7 +430,7 @@ fn fail_opening(
     client: ProducerOrConsumerRef,
     event: ProducerConsumerEvent,
 ) {
-    let error = ServerError::PersistenceError;
+    let error = error_code::TEMPORARY;
     let message = BROKEN.to_owned();
     let (close, refused) = match event {
         ProducerConsumerEvent::ProducerOpened { request_id, .. }

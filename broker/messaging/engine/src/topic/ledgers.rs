@@ -2,12 +2,12 @@
 
 use vela_base::invariant::broken;
 use vela_log::{LedgerRolloverPolicy, LogEntryReadResult, LogRecord, Position, SequentialReadHint};
-use vela_proto::ServerError;
 
 use super::Topic;
 use super::lifetime::{readers, retention};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::StaticServerError;
 use crate::subscription::roles;
 use crate::time::Now;
@@ -15,13 +15,13 @@ use crate::time::Now;
 /// The error for a SEND whose entry could not be added to the topic's in-memory entry index because
 /// of a bug.
 pub(super) const NOT_INDEXED: StaticServerError = (
-    ServerError::PersistenceError,
+    error_code::TEMPORARY,
     "the message cannot be stored; the broker's own log names the cause",
 );
 
 /// The error for a SEND while the shard has no reserved ledger id.
 pub(super) const NO_LEDGER_ID: StaticServerError = (
-    ServerError::PersistenceError,
+    error_code::TEMPORARY,
     "the metadata store has not reserved ledger ids yet; try again",
 );
 

@@ -7,13 +7,12 @@
 
 use std::sync::Arc;
 
-use vela_proto::ServerError;
-
 use super::clients::TopicAttachRequest;
 use super::produce::access;
 use super::produce::closing::{self, ProducerCloseReason};
 use super::{Topic, TopicContext, replication};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::ProducerConsumerEvent;
 use crate::metadata::migration::{ClusterMigrationState, MigrationTargetCluster};
 use crate::watch::is_system_topic;
@@ -49,7 +48,7 @@ pub(super) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     topic.end_announced.clear();
     if has_ended {
         let text = format!("Topic {} has migrated; try again", topic.name);
-        access::refuse_queued(topic, cx, ServerError::ServiceNotReady, &text);
+        access::refuse_queued(topic, cx, error_code::TEMPORARY, &text);
         closing::close(topic, cx, ProducerCloseReason::Migrated, |_| true);
         topic.mark_dirty(cx.dirty);
     }
@@ -84,7 +83,7 @@ pub(super) fn turn_away(
 ) -> Option<ProducerConsumerEvent> {
     let later = |why: &str| {
         let text = format!("Topic {} {why}", topic.name);
-        Some(opening.refused((ServerError::ServiceNotReady, text)))
+        Some(opening.refused((error_code::TEMPORARY, text)))
     };
     match (state(topic, cx)?, opening) {
         // The replicator's entries stay in the backlog of their source cluster, which may be the

@@ -19,6 +19,7 @@ use super::{Topic, TopicContext, transactions};
 use crate::admin::{AdminResponder, ScalableTopicSegmentUsage};
 use crate::commit::AfterCommitResponse;
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::keys::SubscriptionKey;
 use crate::message::SubType;
 use crate::metadata::footprint;
@@ -54,10 +55,10 @@ pub(crate) enum ScalableSegmentNameResolution {
 pub(crate) fn listing(cx: &EngineContext, name: &TopicName) -> ScalableSegmentNameResolution {
     let record = cx.metadata.scalable(name).map(|it| it.record);
     let missing = || format!("Topic {name} does not exist");
-    // In a cluster, a broker's metadata may lag for long. Clients retry after MetadataError, but
+    // In a cluster, a broker's metadata may lag for long. Clients retry a temporary error, but
     // skip a segment that is not found.
     let unknown = || match cx.cluster {
-        Some(_) => ScalableSegmentNameResolution::Unknown((ServerError::MetadataError, missing())),
+        Some(_) => ScalableSegmentNameResolution::Unknown((error_code::TEMPORARY, missing())),
         None => ScalableSegmentNameResolution::Unknown((ServerError::TopicNotFound, missing())),
     };
     match (record, name.segment()) {
@@ -195,7 +196,7 @@ pub(super) fn register(
         "Subscription '{name}' of {} is not stored yet; try again",
         topic.name.scalable()
     );
-    Ok(Some((ServerError::MetadataError, text)))
+    Ok(Some((error_code::TEMPORARY, text)))
 }
 
 /// Returns an error text if the subscription belongs to a whole scalable topic and may not be

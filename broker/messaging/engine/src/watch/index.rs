@@ -11,6 +11,7 @@ use super::{
 };
 use crate::client::ClientSessionRef;
 use crate::cost;
+use crate::error_code;
 
 /// The topic list watchers of this core.
 #[derive(Debug, Default)]
@@ -50,14 +51,14 @@ impl TopicListWatcherIndex {
             let text = format!(
                 "The broker has {count} topic list watchers with {names} topics on this core; the limits are {MAX_ALL_WATCHERS} watchers and {MAX_NAMES} topics"
             );
-            return Err((ServerError::TooManyRequests, text));
+            return Err((error_code::TEMPORARY, text));
         }
         let mut watcher = TopicListWatcher::new(namespace.to_owned(), pattern);
         let bytes = memory_of(&watcher);
         // A client without a watcher polls, so consumers need the memory more.
         if !account.has_spare_room(bytes) {
             let text = "The broker is short of memory for topic list watchers (memoryLimit)";
-            return Err((ServerError::MetadataError, text.to_owned()));
+            return Err((error_code::TEMPORARY, text.to_owned()));
         }
         watcher.charge = account.charge(Kind::Watchers, owner, bytes);
         self.by_namespace.add(namespace, session, id);

@@ -81,7 +81,7 @@ fn a_list_is_whole_or_an_error_and_holds_up_no_message() {
         cluster.pass(WAIT_MS);
         assert_eq!(
             error(&mut cluster, &mut visitor),
-            ServerError::MetadataError
+            ServerError::ServiceNotReady
         );
     }
     cluster.take_over(1);

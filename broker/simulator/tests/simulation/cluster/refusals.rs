@@ -143,7 +143,7 @@ async fn check(cluster: Rc<SimulatedCluster>, case: Case, is_cut: bool) {
         .is_some_and(|it| it.metadata_auto_creation_enabled == Some(false));
     match error_of(response(&cluster, &connection).await) {
         None => {}
-        Some(ServerError::MetadataError | ServerError::ServiceNotReady) if is_cut => {}
+        Some(ServerError::ServiceNotReady) if is_cut => {}
         Some(ServerError::TopicNotFound) if is_cut && is_probe => {}
         Some(error) => panic!("{error:?} after the change of {}", case.key),
     }
@@ -214,7 +214,7 @@ fn without_the_store_a_refusal_is_retriable_and_delays_no_other_command() {
         for _ in 0..1000 {
             assert_eq!(
                 error_of(response(&cluster, &connection).await),
-                Some(ServerError::MetadataError)
+                Some(ServerError::ServiceNotReady)
             );
         }
         connection.say(&say::partitioned_metadata(

@@ -201,7 +201,7 @@ fn a_writer_deletes_its_copy_of_a_schema_that_was_erased_meanwhile() {
 
 #[test]
 fn a_client_retries_a_failed_write_and_not_a_refused_one() {
-    let retried = ServerError::MetadataError;
+    let retried = ServerError::ServiceNotReady;
     for (error, of_schema, of_partitions) in [
         (
             MetadataWriteError::Failed("no leader".into()),

@@ -5,6 +5,7 @@ use vela_proto::ServerError;
 
 use crate::admin::CursorResetTarget;
 use crate::discards::Discard;
+use crate::error_code;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::SeekTarget;
 use crate::subscription::ack::MAX_WORDS;
@@ -113,11 +114,11 @@ pub(crate) fn seek_stored(
             "The ack set of SEEK has {} words; the limit is {MAX_WORDS}",
             ack_set.len()
         );
-        return request.fail(cx.engine, ServerError::MetadataError, text);
+        return request.fail(cx.engine, error_code::FAILED_CALL, text);
     }
     if topic.subs[request.sub].resetting || reads::is_full_for_clients(topic) {
-        let text = "The subscription is being reset already";
-        return request.fail(cx.engine, ServerError::UnknownError, text);
+        let text = "The subscription is being reset already; try again";
+        return request.fail(cx.engine, error_code::TEMPORARY, text);
     }
     topic.subs[request.sub].begin_seek(request.client);
     topic.disconnect_consumers(cx, request.sub, None, ConsumerDisconnectReason::Seek);

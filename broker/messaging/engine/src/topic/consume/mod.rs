@@ -21,6 +21,7 @@ use super::replication::{is_foreign, reading};
 use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscriptions, segment};
 use crate::context::EngineContext;
 use crate::discards::Discard;
+use crate::error_code;
 use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{
     OpenConsumer, ProducerConsumerEvent, ProducerOrConsumerRef, SchemaCheckState, SubType,
@@ -458,7 +459,7 @@ impl Topic {
                 "Subscription '{name}' of {} has {consumers} consumers; close the others or force it",
                 self.name
             );
-            return request.fail(cx.engine, ServerError::MetadataError, text);
+            return request.fail(cx.engine, error_code::FAILED_CALL, text);
         }
         if let Some(text) = segment::deletion_refusal(self, cx.engine, name) {
             return request.fail(cx.engine, ServerError::NotAllowedError, text);

@@ -7,6 +7,7 @@ use super::super::footprint::MemoryUsageByKind;
 use super::super::{Topic, TopicContext, segment};
 use super::is_reached;
 use crate::cost;
+use crate::error_code;
 use crate::message::{OpenConsumer, SubType};
 use crate::subscription::roles;
 
@@ -16,7 +17,7 @@ pub(super) fn check_consumer_policies(
     open: &OpenConsumer,
 ) -> Result<(), TopicAttachError> {
     if let Some(text) = topic.deletion_refusal() {
-        return Err((ServerError::ServiceNotReady, text));
+        return Err((error_code::TEMPORARY, text));
     }
     topic.apply_limits(cx);
     segment::configure(topic, cx);

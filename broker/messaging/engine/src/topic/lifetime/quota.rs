@@ -15,6 +15,7 @@ use crate::admin::{BacklogQuotaKind, BacklogQuotaStats, QuotaExceeded};
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::discards::Discard;
+use crate::error_code;
 use crate::limits::RunningJobGuard;
 use crate::message::ReplicatorDedupMode;
 use crate::metadata::BacklogQuotaLimits;
@@ -270,7 +271,7 @@ pub(crate) fn admit_producer(
             "The backlog of {} is being measured for its quota; try again",
             topic.name
         );
-        return Err((ServerError::ServiceNotReady, text));
+        return Err((error_code::TEMPORARY, text));
     }
     quota_refusal(topic, cx.now)
         .filter(|_| !replicates_from(&awaited_clusters(topic), name))

@@ -10,6 +10,7 @@ use vela_proto::ServerError;
 
 use super::closing::{self, ProducerCloseReason};
 use crate::commit::CommitLog;
+use crate::error_code;
 use crate::message::{AccessMode, OpenProducer, ProducerConsumerEvent, ProducerOrConsumerRef};
 use crate::topic::clients::ProducerOrConsumerHandle;
 use crate::topic::{Topic, TopicContext};
@@ -263,7 +264,7 @@ pub(super) fn promote(topic: &mut Topic, cx: &mut TopicContext<'_>) {
             topic.name,
             crate::commit::BROKEN
         );
-        return refuse_queued(topic, cx, ServerError::PersistenceError, &text);
+        return refuse_queued(topic, cx, error_code::TEMPORARY, &text);
     }
     while !has_publisher(topic)
         && let Some((client, open)) = topic.access.queue.pop_front()

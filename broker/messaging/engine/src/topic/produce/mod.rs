@@ -30,6 +30,7 @@ use super::clients::{ProducerOrConsumerHandle, TopicAttachError, TopicAttachRequ
 use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::keys::ProducerKey;
 use crate::message::{
     ClientSessionRef, OpenProducer, ProducerConsumerEvent, ProducerOrConsumerRef, SchemaCheckState,
@@ -251,7 +252,7 @@ impl Topic {
     ) -> Result<(), TopicAttachError> {
         self.apply_limits(cx);
         if let Some(text) = self.deletion_refusal() {
-            return Err((ServerError::ServiceNotReady, text));
+            return Err((error_code::TEMPORARY, text));
         }
         let limits = self.limits.unwrap_or_default();
         if limits.producers > 0
@@ -278,7 +279,7 @@ impl Topic {
         quota::admit_producer(self, cx, open.name.as_deref().unwrap_or_default())?;
         if limits.encryption && !open.encrypted {
             return Err((
-                ServerError::MetadataError,
+                ServerError::NotAllowedError,
                 format!("Encryption is required in {}", open.topic),
             ));
         }

@@ -18,6 +18,7 @@ use vela_proto::{
 };
 
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::StaticServerError;
 
 /// Bytes of an unpacked batch that count as one unit of an event loop iteration's budget for
@@ -56,7 +57,7 @@ pub(super) fn take_new(
     if cx.turn_units == 0 {
         // Clients open the producer again on this error, and resend from this batch on.
         let text = "too many batches were already stored in part: send this one again";
-        return Err((ServerError::PersistenceError, text));
+        return Err((error_code::TEMPORARY, text));
     }
     let limit = cx.settings.max_message_size as usize;
     let part = new_part(data, known, limit, cx.decoded_max());

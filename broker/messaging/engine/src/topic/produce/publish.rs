@@ -11,6 +11,7 @@ use vela_proto::ServerError;
 use super::dedup::{self, DUPLICATE, DedupDecision};
 use super::{chunk_mark, closing, entry_metadata, overlap, overtaking, rate, replicator};
 use crate::commit::{AfterCommitAction, CommitLog};
+use crate::error_code;
 use crate::keys::ProducerKey;
 use crate::message::{
     ClientSessionRef, ProducerOrConsumerRef, PublishReceipt, PublishRequest, SendPayloadKind,
@@ -27,7 +28,7 @@ use crate::topic::{Topic, TopicContext, non_persistent, replicated_subscriptions
 
 /// The error of SENDs that follow one that could not be stored. On this error clients reconnect and resend in order.
 const AFTER_FAILED: StaticServerError = (
-    ServerError::PersistenceError,
+    error_code::TEMPORARY,
     "a message before this one could not be stored: open the producer again and send from that message onward",
 );
 
@@ -68,7 +69,7 @@ impl TopicLimits {
         let plain =
             |view: MetadataView<'_>| view.encryption_keys == 0 && view.marker_type.is_none();
         if self.encryption && metadata.is_none_or(plain) {
-            return Some((ServerError::MetadataError, "Messages must be encrypted"));
+            return Some((ServerError::NotAllowedError, "Messages must be encrypted"));
         }
         // A replicated entry that its source cluster accepted under the same size limit must fit,
         // so allow for the metadata that replication adds.
@@ -297,8 +298,8 @@ impl Topic {
         let producer = &mut self.producers[key];
         // A producer that the refusal closes resends its later messages too, each time it reopens.
         let closes = producer.open.is_brittle && refusal.0 != ServerError::ChecksumError;
-        producer.failed |= closes
-            || (refusal.0 == ServerError::PersistenceError && refusal != replicator::NO_POSITION);
+        producer.failed |=
+            closes || (error_code::causes_resend(refusal.0) && refusal != replicator::NO_POSITION);
         if cx.commits.is_committed() || cx.commits.is_stuck() {
             return cx.engine.refuse_send(send, refusal);
         }

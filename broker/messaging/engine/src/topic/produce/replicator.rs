@@ -13,7 +13,6 @@
 use vela_codec::entry::{Entry, SOURCE_POSITION};
 use vela_codec::replication::{MARKER_RECEIPT, stamp_of};
 use vela_limiter::TokenBucket;
-use vela_proto::ServerError;
 
 use super::closing::{self, ProducerCloseReason};
 use super::dedup::{self, DedupDecision};
@@ -23,6 +22,7 @@ use crate::admin::replication::{
     GREETING_WANTED, ReplicationTargetTopicState, SHARES_LINK, SLOWED,
 };
 use crate::commit::CommitLog;
+use crate::error_code;
 use crate::keys::ProducerKey;
 use crate::lapses::DroppedGuaranteeReason;
 use crate::limits::nanos;
@@ -44,19 +44,19 @@ const ORIGIN_NAME_MAX: usize = 4096;
 /// The only SEND error that does not fail later entries too: an entry without a source position has
 /// no place in their order.
 pub(super) const NO_POSITION: StaticServerError = (
-    ServerError::PersistenceError,
+    error_code::OF_REPLICATOR,
     "the replicated message has no valid property __MSG_PROP_REPL_SOURCE_POSITION, which deduplication needs",
 );
 const NO_STAMP: StaticServerError = (
-    ServerError::PersistenceError,
+    error_code::OF_REPLICATOR,
     "the replicated message lacks its source position, or the stamp that its replicator has offered",
 );
 const TOO_MANY_ORIGINS: StaticServerError = (
-    ServerError::PersistenceError,
+    error_code::OF_REPLICATOR,
     "deduplication cannot remember the original producer of the message: raise brokerDeduplicationMaxNumberOfProducers",
 );
 const NO_MEMORY: StaticServerError = (
-    ServerError::PersistenceError,
+    error_code::OF_REPLICATOR,
     "The broker is short of memory for the name of the message's original producer: see memoryLimit",
 );
 
@@ -111,7 +111,7 @@ pub(super) fn rate_refusal(
             exceeds(&it.messages, |it| it.num_messages) || exceeds(&it.bytes, |it| it.send.bytes)
         });
     (is_slowed && topic.producers[key].open.offers(SHARES_LINK))
-        .then_some((ServerError::PersistenceError, SLOWED))
+        .then_some((error_code::OF_REPLICATOR, SLOWED))
 }
 
 /// Puts the outcome of a SEND into the form that a replicator expects.
@@ -135,7 +135,7 @@ pub(super) fn answer(
     if let Err((_, text)) = stored {
         // After NotAllowedError the source cluster's replicator would give up this entry and send
         // the next ones.
-        return (send, Err((ServerError::PersistenceError, text)));
+        return (send, Err((error_code::OF_REPLICATOR, text)));
     }
     if replicator != ReplicatorDedupMode::BySequenceId
         && let Ok(entry) = Entry::parse(publish.frame.rest())

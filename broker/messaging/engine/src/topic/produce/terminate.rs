@@ -14,6 +14,7 @@ use super::access;
 use super::closing::{self, ProducerCloseReason};
 use crate::admin::AdminResponder;
 use crate::commit::AfterCommitResponse;
+use crate::error_code;
 use crate::keys::{ProducerKey, SubscriptionKey};
 use crate::layout::scalable::MANAGED;
 use crate::message::{ProducerConsumerEvent, ProducerOrConsumerRef};
@@ -98,7 +99,7 @@ pub(super) fn review_later(topic: &Topic, cx: &mut TopicContext<'_>) {
 /// scalable topic's sealed segment.
 pub(super) fn no_children(topic: &Topic) -> (ServerError, String) {
     (
-        ServerError::MetadataError,
+        error_code::TEMPORARY,
         format!(
             "Segment {} is sealed and has no successor yet; try again",
             topic.name

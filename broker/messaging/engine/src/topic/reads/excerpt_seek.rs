@@ -3,9 +3,9 @@
 //! client skips the earlier messages without acknowledging them.
 
 use vela_log::{LogEntryReadResult, Position};
-use vela_proto::ServerError;
 
 use super::PendingReadStatus;
+use crate::error_code;
 use crate::message::SeekTarget;
 use crate::topic::clients::ProducerOrConsumerHandle;
 use crate::topic::commands::ConsumerAndRequestId;
@@ -24,7 +24,7 @@ pub(super) fn poll(
     else {
         request.fail(
             cx.engine,
-            ServerError::ConsumerNotFound,
+            error_code::NO_CONSUMER,
             "The consumer was closed during its seek",
         );
         return PendingReadStatus::Done;

@@ -3,10 +3,10 @@
 use vela_codec::entry::Entry;
 use vela_log::sorted::REMOVED;
 use vela_log::{LogEntryReadResult, Position, TopicLedgerList};
-use vela_proto::ServerError;
 
 use super::{CORRUPT, PendingReadStatus, READS_PER_ROUND};
 use crate::admin::AdminResponse;
+use crate::error_code;
 use crate::reply;
 use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::{Topic, TopicContext};
@@ -145,7 +145,7 @@ pub(super) fn answer_client(
         LastMessageResult::Corrupt => {
             request.fail(
                 cx.engine,
-                ServerError::MetadataError,
+                error_code::FAILED_CALL,
                 "the last entry cannot be read",
             );
             return PendingReadStatus::Done;

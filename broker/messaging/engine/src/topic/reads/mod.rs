@@ -35,6 +35,7 @@ use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
 use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget};
 use crate::commit::BROKEN;
+use crate::error_code;
 use crate::keys::SubscriptionKey;
 use crate::limits::RunningJobGuard;
 use crate::message::ProducerConsumerEvent;
@@ -204,7 +205,7 @@ pub(super) fn last_message_id(
             "{MAX_CLIENT_READS} requests of topic {} wait for reads; try again",
             topic.name
         );
-        request.fail(cx.engine, ServerError::TooManyRequests, text);
+        request.fail(cx.engine, error_code::TEMPORARY, text);
     } else {
         let compacted = topic.subs[request.sub].reads_compacted();
         push(
@@ -266,7 +267,7 @@ fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: TimeS
             if topic.subs.find(request.sub).is_none() =>
         {
             let text = "The subscription was deleted during the search for its position";
-            let refusal = (ServerError::MetadataError, text);
+            let refusal = (error_code::NO_CONSUMER, text);
             fail_search(topic, cx, &then, request, refusal);
         }
         TimeSearchPurpose::Seek(request) => {
@@ -410,10 +411,7 @@ pub(super) fn begin_drain(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: ReadCancelReason) {
     let (error, text) = match why {
         ReadCancelReason::Deleted => (ServerError::TopicNotFound, "The topic was deleted"),
-        ReadCancelReason::Moving => (
-            ServerError::ServiceNotReady,
-            "The topic is moving; try again",
-        ),
+        ReadCancelReason::Moving => (error_code::TEMPORARY, "The topic is moving; try again"),
     };
     for read in std::mem::take(&mut topic.reads) {
         match read {

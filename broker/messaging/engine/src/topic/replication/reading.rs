@@ -14,6 +14,7 @@ use crate::admin::replication::{
     CURSOR_PREFIX, ReplicatorAwaitingCursorRead, ReplicatorStatusReport,
 };
 use crate::discards::Discard;
+use crate::error_code;
 use crate::keys::SubscriptionKey;
 use crate::message::OpenConsumer;
 use crate::subscription::dispatch::DispatchOutcome;
@@ -38,7 +39,7 @@ pub(crate) fn admit(
     open: &mut OpenConsumer,
 ) -> Result<(), TopicAttachError> {
     if let Some(text) = topic.deletion_refusal() {
-        return Err((ServerError::ServiceNotReady, text));
+        return Err((error_code::TEMPORARY, text));
     }
     cursors::configure(topic, cx);
     // A SUBSCRIBE that has waited for a liveness probe already carries the cursor's name, which
