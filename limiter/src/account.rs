@@ -319,14 +319,32 @@ impl Account {
         if self.has_room(kind, owner, bytes) {
             return Ok(());
         }
+        Err(self.refuse(kind, bytes))
+    }
+
+    /// Like [`admit`](Self::admit), for state that a client can do without. Once there is no
+    /// [spare room](Self::has_spare_room), only owners that hold little memory are granted it.
+    ///
+    /// # Errors
+    /// If the memory is not granted. The rejection is counted.
+    pub fn admit_optional(&self, kind: Kind, owner: Owner, bytes: u64) -> Result<(), OutOfMemory> {
+        let ceiling = self.full_mark().saturating_add(self.headroom() / 2);
+        let free = ceiling.saturating_sub(self.needed());
+        if self.has_spare_room(bytes) || is_small(self.held_by(owner), bytes, free) {
+            return self.admit(kind, owner, bytes);
+        }
+        Err(self.refuse(kind, bytes))
+    }
+
+    fn refuse(&self, kind: Kind, bytes: u64) -> OutOfMemory {
         if let Some(refusals) = self.0.refusals.get(kind as usize) {
             refusals.add(1);
         }
-        Err(OutOfMemory {
+        OutOfMemory {
             kind,
             needed: self.needed().saturating_add(bytes),
             limit: self.limit(),
-        })
+        }
     }
 
     /// Records `bytes` of memory as used by `owner`, if the account has room for them.

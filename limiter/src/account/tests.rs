@@ -31,6 +31,18 @@ fn spare_room_ends_well_before_the_full_mark() {
 }
 
 #[test]
+fn optional_state_beyond_the_spare_room_is_for_small_owners() {
+    let account = Account::new(128 * MIB);
+    let (large, small) = (Owner::tenant("large"), Owner::tenant("small"));
+    let admits = |owner, bytes| account.admit_optional(Kind::Watchers, owner, bytes).is_ok();
+    let mut held = account.charge(Kind::Watchers, large, 70 * MIB);
+    assert!(admits(large, 2 * MIB) && !admits(large, 3 * MIB) && admits(small, 3 * MIB));
+    held.set(account.full_mark());
+    assert!(admits(small, MIB) && !admits(small, 5 * MIB));
+    assert_eq!(account.refusals(Kind::Watchers), 2);
+}
+
+#[test]
 fn any_number_of_tenants_leaves_room_for_consumers() {
     let account = Account::new(128 * MIB);
     let owners = (0..100).map(|it| Owner::tenant(&it.to_string()));

@@ -445,7 +445,9 @@ impl Engine {
                 namespace,
                 name,
                 created,
-            } => self.sessions.topic_changed(cx, &namespace, &name, created),
+            } => cx
+                .watch
+                .topic_changed(&cx.account, &namespace, &name, created),
         }
     }
 

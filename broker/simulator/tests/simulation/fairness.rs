@@ -2,8 +2,9 @@
 //! does not delay other connections.
 
 use bytes::BytesMut;
-use vela_proto::base_command::Type;
+use vela_limiter::Kind;
 use vela_proto::command_subscribe::SubType;
+use vela_proto::{ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
 use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
@@ -191,6 +192,7 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
         client.settle(&mut world);
         let got = client.inbox.remove(0).command;
         if let Some(error) = got.error {
+            assert_eq!(error.error(), ServerError::ServiceNotReady);
             assert!(error.message.contains("memory"), "{}", error.message);
             refused = Some(id);
             break;
@@ -199,6 +201,13 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
     }
     let refused = refused.expect("256 of them are too much");
     assert!((16..=200).contains(&refused), "{refused}");
+    assert_eq!(world.account().refusals(Kind::Watchers), 1);
+    // Another tenant is served, and so are this tenant's consumers.
+    let mut other = ScriptedClient::connect(&mut world, 0);
+    other.say(&mut world, &say::watch(1, 1, "other/default", large, None));
+    other.expect(&mut world, Type::WatchTopicListSuccess);
+    other.call(&mut world, |request| say::close_watcher(1, request));
+    other.subscribe(&mut world, "persistent://public/default/t", "s", false, 1);
     client.call(&mut world, |request| say::close_watcher(0, request));
     let request = client.request();
     client.say(
@@ -206,6 +215,52 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
         &say::watch(request, 999, "public/default", large, None),
     );
     client.expect(&mut world, Type::WatchTopicListSuccess);
+}
+
+/// Only memory limits the number of watchers, so neither a new topic nor their end may take one long turn.
+#[test]
+fn many_watchers_learn_of_a_topic_in_several_turns_and_delay_no_other_namespace() {
+    const WATCHERS: usize = 8500;
+    let mut config = SimulatedBrokerConfig::sized(1, 1);
+    config.namespaces.push("other/default".into());
+    let mut world = World::new(config);
+    let [mut many, mut other, mut writer] =
+        [0; 3].map(|core| ScriptedClient::connect(&mut world, core));
+    for id in 0..WATCHERS as u64 {
+        many.say(
+            &mut world,
+            &say::watch(id, id, "public/default", "public/default/t", None),
+        );
+        world.run_until_idle();
+    }
+    assert_eq!(
+        count(&mut many, &mut world, Type::WatchTopicListSuccess),
+        WATCHERS
+    );
+    other.say(&mut world, &say::watch(1, 1, "other/default", ".*", None));
+    other.expect(&mut world, Type::WatchTopicListSuccess);
+    for (id, topic) in [(1, "public/default/t"), (2, "other/default/t")] {
+        writer.say(&mut world, &say::producer(topic, id, id, None));
+    }
+    while count(&mut other, &mut world, Type::WatchTopicUpdate) == 0 {
+        world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
+        turn(&mut world);
+    }
+    let told = count(&mut many, &mut world, Type::WatchTopicUpdate);
+    assert!(told < WATCHERS / 2, "{told}");
+    many.settle(&mut world);
+    assert_eq!(
+        count(&mut many, &mut world, Type::WatchTopicUpdate),
+        WATCHERS
+    );
+    let held = |world: &World| world.account().held(Kind::Watchers);
+    let before = held(&world);
+    world.hang_up(many.peer);
+    turn(&mut world);
+    assert!(held(&world) > before / 2);
+    world.run_until_idle();
+    assert!(held(&world) < before / 1000);
+    writer.discard(&mut world);
 }
 
 /// Creates a connection with `consumers` Exclusive consumers, each on its own subscription.

@@ -1,5 +1,6 @@
 //! Lists of topics, patterns, and watchers of lists, on two cores.
 
+use vela_limiter::{Kind, Owner};
 use vela_proto::{self as proto, ServerError, base_command::Type};
 
 use vela_simulator::client::{ScriptedClient, say};
@@ -170,6 +171,34 @@ fn what_cannot_be_watched_is_refused() {
     client.say(&mut world, &say::watch(62, 1, "nonsense", A, None));
     world.run_until_idle();
     assert!(!world.conns[client.peer.0].open);
+}
+
+/// Full memory ends watchers, and with them their connection, only if they are a main cause of it.
+#[test]
+fn growing_watchers_lose_their_connection_only_if_they_fill_the_memory() {
+    for (watchers, stays) in [(1, true), (100, false)] {
+        let mut world = world();
+        world.account().set_limit(32 << 20);
+        let mut client = ScriptedClient::connect(&mut world, 0);
+        for id in 0..watchers {
+            watch(&mut world, &mut client, id, A, None);
+        }
+        let mut writer = ScriptedClient::connect(&mut world, 0);
+        let topic = world.topic_on(1, "a");
+        writer.say(&mut world, &say::producer(&topic, 1, 1, None));
+        // The memory becomes full after the topic is admitted, and before the watchers see it.
+        while world.totals().topics == 0 {
+            world.run_steps(1);
+        }
+        let account = world.account().clone();
+        let rest = account.full_mark() - account.needed() + 1;
+        let _full = account.charge(Kind::Topics, Owner::tenant("public"), rest);
+        writer.settle(&mut world);
+        assert_eq!(world.is_open(client.peer), stays, "{watchers}");
+        if stays {
+            assert_eq!(update(&mut world, &mut client).new_topics, [topic]);
+        }
+    }
 }
 
 /// Updates do not pile up for a peer that does not read: it receives the missed changes together when it reads again.

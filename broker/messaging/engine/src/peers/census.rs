@@ -19,9 +19,8 @@ use crate::context::EngineContext;
 use crate::message::{ClientSessionRef, CpuCoreMessage, SessionMessage, TopicListScope};
 use crate::name::TopicDomain;
 use crate::namespaces::{NamespaceTopicAndTrafficStats, OTHER_BROKERS};
-use crate::session::PerCoreSessions;
 use crate::time::Now;
-use crate::watch::{MAX_ALL_WATCHERS, TopicSetDigest};
+use crate::watch::TopicSetDigest;
 
 /// Interval between the end of one poll of other brokers' topic counts and the next, in
 /// milliseconds.
@@ -29,6 +28,9 @@ const INTERVAL_MS: u64 = 500;
 /// After listing a namespace's topics across the cluster, the next listing is delayed by one
 /// millisecond per this many names, so that a long list that keeps changing is fetched less often.
 const NAMES_PER_MS: usize = 50;
+/// Maximum number of sessions that wait for the next listing of one namespace. Further watchers get
+/// a temporary error.
+const MAX_WAITING: usize = 8192;
 
 /// A namespace that has topic list watchers on this core. At most one listing is in flight, so
 /// listings cannot be reordered.
@@ -116,8 +118,8 @@ impl PeerTopicListPoller {
         let watched = self.watched.entry(namespace.clone()).or_default();
         // The queue of sessions waiting for a topic list may include sessions that have ended, so
         // its length needs its own limit.
-        if watched.later.len() >= MAX_ALL_WATCHERS {
-            let text = format!("{MAX_ALL_WATCHERS} watchers wait for this list; try again");
+        if watched.later.len() >= MAX_WAITING {
+            let text = format!("{MAX_WAITING} watchers wait for this list; try again");
             return cx.post_to_session(session, SessionMessage::NoTopics { session, text });
         }
         watched.later.push(session);
@@ -194,7 +196,6 @@ impl PeerTopicListPoller {
         &mut self,
         cx: &mut EngineContext,
         calls: &mut PendingPeerRequests,
-        sessions: &mut PerCoreSessions,
         namespace: &str,
         names: Result<Vec<String>, String>,
         now: Now,
@@ -217,7 +218,8 @@ impl PeerTopicListPoller {
         if let Ok(names) = names {
             if let Some((known, _)) = &watched.known {
                 for (name, created) in differences(known, &names) {
-                    sessions.topic_changed(cx, namespace, name, created);
+                    cx.watch
+                        .topic_changed(&cx.account, namespace, name, created);
                 }
             }
             let tallies = names.iter().map(|name| TopicSetDigest::of(name));

@@ -23,6 +23,7 @@ use crate::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, WAIT_MS};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse};
 use crate::cluster::{BrokerId, ClusterTopologySnapshot};
 use crate::context::EngineContext;
+use crate::error_code;
 use crate::message::{
     ClientSessionRef, CrossBrokerOperationMessage, PendingOwnerLookup, ProducerOrConsumerRef,
     SessionMessage, ShardId, ShardMessage, TopicExistsResponse, TopicListScope,
@@ -244,8 +245,7 @@ impl Engine {
                 send_list(cx, session, &scope, outcome.topics())
             }
             PeerRequestPurpose::Watched(namespace) => {
-                let sessions = &mut self.sessions;
-                census.listed(cx, calls, sessions, &namespace, outcome.topics(), now);
+                census.listed(cx, calls, &namespace, outcome.topics(), now);
             }
             PeerRequestPurpose::Census(names) => {
                 census.counted(cx, calls, namespaces, &names, outcome.tallies(), now)
@@ -287,7 +287,7 @@ fn answer_for_shard(
                 let text = format!("Topic not found {topic}");
                 refuse_request(cx, &request, (ServerError::TopicNotFound, text));
             }
-            Err(text) => refuse_request(cx, &request, (ServerError::MetadataError, text)),
+            Err(text) => refuse_request(cx, &request, (error_code::TEMPORARY, text)),
         },
         ShardMessage::Admin { .. }
         | ShardMessage::Announce(_)

@@ -19,9 +19,8 @@ impl ClosingSessionSet {
     pub(super) fn begin(&mut self, cx: &mut EngineContext, mut session: Box<Session>) {
         session.conn.begin_closing(cx);
         session.holds.throttle.end(&mut cx.counters.holds);
-        session.topic_lists.close_all(&session.conn, cx);
         layouts::close_all(&mut session, cx);
-        if !close_clients(&mut session, cx) {
+        if !close_part(&mut session, cx) {
             self.0.push_back(session);
         }
     }
@@ -29,7 +28,7 @@ impl ClosingSessionSet {
     /// Closes the next batch of producers and consumers of the oldest ended session.
     #[inline]
     pub(super) fn advance(&mut self, cx: &mut EngineContext) {
-        if self.0.front_mut().is_some_and(|it| close_clients(it, cx)) {
+        if self.0.front_mut().is_some_and(|it| close_part(it, cx)) {
             self.0.pop_front();
         }
     }
@@ -41,6 +40,12 @@ impl ClosingSessionSet {
     pub(super) fn find(&mut self, session: ClientSessionRef) -> Option<&mut Session> {
         Some(self.0.iter_mut().find(|it| it.conn.me == session)?)
     }
+}
+
+/// Closes the next watchers, producers and consumers of a session. Returns `true` if none is left.
+fn close_part(session: &mut Session, cx: &mut EngineContext) -> bool {
+    let has_no_watchers = session.topic_lists.close_some(&session.conn, cx);
+    close_clients(session, cx) && has_no_watchers
 }
 
 /// Closes up to `CLOSES_PER_TURN` producers and consumers of a session. Returns `true` if none is

@@ -22,6 +22,11 @@ use vela_base::sparse::LazyBoxedCollection;
 
 /// The highest value of `subscriptionPatternMaxLength`. A longer pattern is always left to the client.
 const LONGEST_PATTERN: usize = 1000;
+/// Bytes of created and deleted topics' names that are matched against the patterns of watchers per
+/// event loop iteration. The other watchers see the change in later iterations.
+const CHANGE_BYTES: usize = 128 << 10;
+/// Maximum number of watchers of an ended session that are removed per event loop iteration.
+const WATCHERS_CLOSED_PER_TURN: usize = 128;
 
 /// The topic list watchers of a session, by the ids that its client chose.
 type SessionTopicListWatchers = BTreeMap<u64, TopicListWatcher>;
@@ -338,7 +343,7 @@ impl SessionTopicListState {
             // its pattern.
             let discoveries = self.discoveries.get_or_insert_default();
             discoveries.told(&cx.account, &watcher.namespace, &watcher.untold(), now.ms);
-            let snapshot = cx.watch.change(watcher, TopicListWatcher::snapshot);
+            let snapshot = watcher.change(TopicListWatcher::snapshot);
             return send_snapshot(conn, cx, request_id, id, snapshot, watch.topics_hash);
         }
         let pattern = match TopicPattern::parse(&watch.topics_pattern) {
@@ -352,7 +357,9 @@ impl SessionTopicListState {
             .add(&cx.account, (conn.me, id), &watch.namespace, pattern)
         {
             Ok(watcher) => self.watchers.insert(id, watcher),
-            Err((error, text)) => return conn.send_error(cx, request_id, error, text),
+            Err(cause) => {
+                return conn.send_error(cx, request_id, error_code::TEMPORARY, cause.to_string());
+            }
         };
         // Register for changes before listing the topics, so that no change is missed in between.
         notify_cores(cx, &watch.namespace, true);
@@ -381,8 +388,9 @@ impl SessionTopicListState {
             broken!("watcher {id} was closed while frames waited for its list");
             return conn.close(cx);
         };
-        let names = listing.matched.drain(..);
-        cx.watch.change(watcher, |watcher| watcher.begin(names));
+        if let Err(cause) = watcher.admit_list(&cx.account, listing.matched.drain(..)) {
+            return self.refuse(conn, cx, &listing, error_code::TEMPORARY, cause.to_string());
+        }
         let snapshot = watcher.snapshot();
         let asked = (&*listing.scope.namespace, listing.question(&snapshot.1));
         let discoveries = self.discoveries.get_or_insert_default();
@@ -402,11 +410,15 @@ impl SessionTopicListState {
         conn.send(cx, &reply::success(close.request_id));
     }
 
-    /// Removes all watchers, when the session ends.
-    pub(super) fn close_all(&mut self, conn: &SessionConnection, cx: &mut EngineContext) {
-        for (id, watcher) in self.watchers.take() {
+    /// Removes a batch of watchers of a session that has ended. Returns `true` if none is left.
+    pub(super) fn close_some(&mut self, conn: &SessionConnection, cx: &mut EngineContext) -> bool {
+        for _ in 0..WATCHERS_CLOSED_PER_TURN {
+            let Some((id, watcher)) = self.watchers.change(BTreeMap::pop_first) else {
+                break;
+            };
             forget_watcher(conn, cx, id, &watcher);
         }
+        self.watchers.is_empty()
     }
 
     /// Sends the watchers' updates while the peer reads. Returns when the next is due, in monotonic milliseconds.
@@ -423,7 +435,7 @@ impl SessionTopicListState {
         for (id, watcher) in self.watchers.items_mut()? {
             // The remaining topic list updates are sent once the pending output has been written.
             while conn.out.len() < WRITTEN_BELOW
-                && let Some(update) = cx.watch.change(watcher, |w| w.take_update(now.ms, count))
+                && let Some(update) = watcher.change(|w| w.take_update(now.ms, count))
             {
                 let discoveries = self.discoveries.get_or_insert_default();
                 discoveries.told(&cx.account, &watcher.namespace, &update.new, now.ms);
@@ -479,37 +491,45 @@ fn forget_watcher(
 }
 
 impl PerCoreSessions {
-    /// Notifies the watchers of a namespace that a topic was created or deleted.
-    pub(crate) fn topic_changed(
-        &mut self,
-        cx: &mut EngineContext,
-        namespace: &str,
-        name: &Arc<str>,
-        created: bool,
-    ) {
-        for (target, id) in cx.watch.by_namespace.of(namespace) {
+    /// Shows created and deleted topics to their watchers, while this iteration's budget lasts.
+    fn apply_topic_changes(&mut self, cx: &mut EngineContext) {
+        let mut left = CHANGE_BYTES;
+        while left > 0
+            && let Some(((target, id), name, created)) = cx.watch.next_change()
+        {
+            left = left.saturating_sub(name.len());
+            // The watchers of an ended session are removed in batches.
             let Some(session) = self.find(target) else {
-                broken!("{target:?} has ended and still watches {namespace}");
                 continue;
             };
             let Some(watcher) = session.topic_lists.watchers.get_mut(&id) else {
-                broken!("{target:?} has no watcher {id} of {namespace}");
+                broken!("{target:?} has no watcher {id}");
                 continue;
             };
-            let news = cx
-                .watch
-                .change(watcher, |watcher| watcher.changed(name, created));
-            if cx.watch.is_over_share(watcher) {
-                tracing::warn!(peer = %session.conn.peer.address, "too many topics are watched: the connection is closed");
-                session.conn.close(cx);
-            } else if let Err(error) = news {
+            if session.conn.stage == ConnectionStage::Closing {
+                continue;
+            }
+            left = left.saturating_sub(watcher.pattern().cost(&name));
+            let before = watcher.weight();
+            let news = watcher.change(|it| it.changed(&name, created));
+            let mut news = news.map_err(|error| error.to_string());
+            if watcher.weight() > before
+                && let Err(cause) = watcher.admit_growth(&cx.account)
+            {
+                news = Err(cause.to_string());
+            }
+            match news {
                 // The protocol has no command to end a watcher, so close the connection. The client
                 // reconnects, has its watcher rejected, and falls back to polling.
-                tracing::warn!(peer = %session.conn.peer.address, topic = %name, "the connection of a watcher is closed: {error}");
-                session.conn.close(cx);
-            } else if news == Ok(true) && !session.topic_lists.dirty {
-                session.topic_lists.dirty = true;
-                cx.watch.dirty.push(target);
+                Err(cause) => {
+                    tracing::warn!(peer = %session.conn.peer.address, topic = %name, "the connection of a watcher is closed: {cause}");
+                    session.conn.close(cx);
+                }
+                Ok(true) if !session.topic_lists.dirty => {
+                    session.topic_lists.dirty = true;
+                    cx.watch.dirty.push(target);
+                }
+                Ok(_) => {}
             }
         }
     }
@@ -517,6 +537,9 @@ impl PerCoreSessions {
     /// Sends the topic changes of this event loop iteration to their watchers.
     pub(crate) fn send_watcher_updates(&mut self, cx: &mut EngineContext, now: Now) {
         cx.watch.expected.expire(now.ms);
+        if !cx.watch.changes.is_empty() {
+            self.apply_topic_changes(cx);
+        }
         for target in std::mem::take(&mut cx.watch.dirty) {
             let Some(session) = self.find(target) else {
                 continue;

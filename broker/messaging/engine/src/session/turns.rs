@@ -159,6 +159,7 @@ impl PerCoreSessions {
         self.send_layout_updates(cx);
         !self.turns.commands.is_empty()
             || !self.turns.lists.is_empty()
+            || !cx.watch.changes.is_empty()
             || !self.turns.layouts.is_empty()
             || !self.turns.paused.is_empty()
             || !self.turns.ending.is_empty()

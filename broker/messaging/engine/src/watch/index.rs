@@ -1,25 +1,23 @@
-//! The topic list watchers of one core: the namespaces that they watch, and each tenant's share of
-//! the watcher limits.
+//! The topic list watchers of one core: the namespaces that they watch, and their memory.
 
-use vela_limiter::{Account, FixedShares, Kind};
-use vela_proto::ServerError;
+use std::sync::Arc;
 
+use vela_base::invariant::subtract;
+use vela_limiter::{Account, Kind, OutOfMemory};
+
+use super::changes::TopicChangeQueue;
 use super::discovery::PolledNamespaces;
 use super::expected::ExpectedSubscribers;
-use super::{
-    MAX_ALL_WATCHERS, MAX_NAMES, TopicListWatcher, TopicOrNamespaceWatcherIndex, TopicPattern,
-};
+use super::{TopicListWatcher, TopicOrNamespaceWatcherIndex, TopicPattern};
 use crate::client::ClientSessionRef;
 use crate::cost;
-use crate::error_code;
 
 /// The topic list watchers of this core.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct TopicListWatcherIndex {
     pub(crate) by_namespace: TopicOrNamespaceWatcherIndex,
-    count: FixedShares<MAX_ALL_WATCHERS>,
-    /// Number of topic names that the watchers track, plus their unsent changes.
-    names: FixedShares<MAX_NAMES>,
+    count: usize,
+    pub(crate) changes: TopicChangeQueue,
     /// Sessions with topic list changes to send before the event loop iteration ends.
     pub(crate) dirty: Vec<ClientSessionRef>,
     pub(crate) expected: ExpectedSubscribers,
@@ -34,58 +32,43 @@ fn memory_of(watcher: &TopicListWatcher) -> u64 {
 impl TopicListWatcherIndex {
     /// The number of watchers.
     pub(crate) fn count(&self) -> usize {
-        self.count.total()
+        self.count
     }
 
-    /// Registers a session's topic list watcher `id`, if the core's limits allow it.
+    /// Registers a session's topic list watcher `id`, if there is memory for it. A client without a
+    /// watcher polls, so producers and consumers need the memory more.
     pub(crate) fn add(
         &mut self,
         account: &Account,
         (session, id): (ClientSessionRef, u64),
         namespace: &str,
         pattern: TopicPattern,
-    ) -> Result<TopicListWatcher, (ServerError, String)> {
-        let owner = cost::owner_of(namespace);
-        if !self.count.allows(owner, 1) || !self.names.allows(owner, 1) {
-            let (count, names) = (self.count(), self.names.total());
-            let text = format!(
-                "The broker has {count} topic list watchers with {names} topics on this core; the limits are {MAX_ALL_WATCHERS} watchers and {MAX_NAMES} topics"
-            );
-            return Err((error_code::TEMPORARY, text));
-        }
+    ) -> Result<TopicListWatcher, OutOfMemory> {
         let mut watcher = TopicListWatcher::new(namespace.to_owned(), pattern);
-        let bytes = memory_of(&watcher);
-        // A client without a watcher polls, so consumers need the memory more.
-        if !account.has_spare_room(bytes) {
-            let text = "The broker is short of memory for topic list watchers (memoryLimit)";
-            return Err((error_code::TEMPORARY, text.to_owned()));
-        }
+        let (owner, bytes) = (cost::owner_of(namespace), memory_of(&watcher));
+        account.admit_optional(Kind::Watchers, owner, bytes)?;
         watcher.charge = account.charge(Kind::Watchers, owner, bytes);
         self.by_namespace.add(namespace, session, id);
-        self.count.take(owner, 1);
+        self.count += 1;
         Ok(watcher)
     }
 
-    /// Applies `change` to a watcher, and updates the accounting of its tracked names.
-    pub(crate) fn change<R>(
+    /// Queues the creation or deletion of a topic for the watchers of its namespace.
+    pub(crate) fn topic_changed(
         &mut self,
-        watcher: &mut TopicListWatcher,
-        change: impl FnOnce(&mut TopicListWatcher) -> R,
-    ) -> R {
-        let (owner, before) = (watcher.charge.owner(), watcher.weight());
-        let result = change(watcher);
-        if watcher.weight() != before {
-            self.names.take(owner, watcher.weight());
-            self.names.give_back(owner, before);
-            watcher.charge.set_roughly(memory_of(watcher));
+        account: &Account,
+        namespace: &str,
+        name: &Arc<str>,
+        created: bool,
+    ) {
+        if self.by_namespace.has(namespace) {
+            self.changes.push(account, namespace, name, created);
         }
-        result
     }
 
-    /// Returns whether a watcher's tenant tracks more than its share of the core's limit on watched
-    /// topic names.
-    pub(crate) fn is_over_share(&self, watcher: &TopicListWatcher) -> bool {
-        !self.names.allows(watcher.charge.owner(), 0)
+    /// Returns the next watcher, with the topic that it must see and whether that was created.
+    pub(crate) fn next_change(&mut self) -> Option<((ClientSessionRef, u64), Arc<str>, bool)> {
+        self.changes.next(&self.by_namespace)
     }
 
     pub(crate) fn remove(
@@ -93,9 +76,42 @@ impl TopicListWatcherIndex {
         (session, id): (ClientSessionRef, u64),
         watcher: &TopicListWatcher,
     ) {
-        let owner = watcher.charge.owner();
         self.by_namespace.remove(&watcher.namespace, session, id);
-        self.count.give_back(owner, 1);
-        self.names.give_back(owner, watcher.weight());
+        subtract!(self.count, 1, "topic list watchers");
+    }
+}
+
+impl TopicListWatcher {
+    /// Applies `change`, and updates the memory that is charged for the watcher's names.
+    pub(crate) fn change<R>(&mut self, change: impl FnOnce(&mut Self) -> R) -> R {
+        let before = self.weight();
+        let result = change(self);
+        if self.weight() != before {
+            self.charge.set_roughly(memory_of(self));
+        }
+        result
+    }
+
+    /// Sets the initial list, and checks that there was memory for it.
+    pub(crate) fn admit_list(
+        &mut self,
+        account: &Account,
+        names: impl Iterator<Item = Arc<str>>,
+    ) -> Result<(), OutOfMemory> {
+        self.begin(names);
+        let (bytes, owner) = (memory_of(self), self.charge.owner());
+        let more = bytes.saturating_sub(self.charge.bytes());
+        account.admit_optional(Kind::Watchers, owner, more)?;
+        self.charge.set(bytes);
+        Ok(())
+    }
+
+    /// Checks that the watcher may stay after it has grown. Ending it costs the client its
+    /// connection, so that is done only if watchers are a main cause of full memory.
+    pub(crate) fn admit_growth(&self, account: &Account) -> Result<(), OutOfMemory> {
+        if account.held(Kind::Watchers) <= account.headroom() / 4 {
+            return Ok(());
+        }
+        account.admit(Kind::Watchers, self.charge.owner(), 0)
     }
 }

@@ -1,5 +1,6 @@
 //! Topic lists as clients see them: patterns, the hash of a list, and watchers of changes (PIP-145).
 
+mod changes;
 pub(crate) mod discovery;
 mod expected;
 mod index;
@@ -7,6 +8,7 @@ mod tally;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 pub(crate) use vela_topic_pattern::{TopicPattern, TopicPatternError};
@@ -23,11 +25,6 @@ pub use super::name::is_system_topic;
 const PAGE_NAMES: usize = 4096;
 /// Total size of topic names, in bytes, after which a listing page ends.
 const PAGE_BYTES: usize = 256 << 10;
-/// Maximum number of topic list watchers per core, which bounds the work that a new topic causes.
-pub(crate) const MAX_ALL_WATCHERS: usize = 8192;
-/// Maximum number of topic names tracked by all watchers of one core. Beyond this, new watchers are
-/// rejected, and a watcher that grows loses its connection so that its client starts over.
-pub(crate) const MAX_NAMES: usize = 4_000_000;
 
 /// The sessions on this core that watch each topic or namespace name, with the watch ids that their
 /// clients chose.
@@ -53,6 +50,20 @@ impl TopicOrNamespaceWatcherIndex {
 
     pub(crate) fn has(&self, name: &str) -> bool {
         self.0.contains_key(name)
+    }
+
+    /// Returns the watch of `name` that follows `last`, or the first one.
+    fn after(
+        &self,
+        name: &str,
+        last: Option<(ClientSessionRef, u64)>,
+    ) -> Option<(ClientSessionRef, u64)> {
+        let start = last.map_or(Bound::Unbounded, Bound::Excluded);
+        self.0
+            .get(name)?
+            .range((start, Bound::Unbounded))
+            .next()
+            .copied()
     }
 
     pub(crate) fn of(&self, name: &str) -> Vec<(ClientSessionRef, u64)> {
