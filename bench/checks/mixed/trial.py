@@ -28,7 +28,7 @@ FAILURES = (*NO_ANSWER, Unable, RuntimeError, TimedOut, subprocess.TimeoutExpire
 
 
 class Trial:
-    """`timeline` gets a line for each scrape and for the longest wait of each healthy client, and the brokers' diagnoses after a failure."""
+    """`timeline` gets a line for each scrape and for each healthy client's longest wait, and the brokers' diagnoses after a failure."""
 
     def __init__(self, installation: Installation, args: argparse.Namespace, site: Site, timeline: TextIO) -> None:
         self._installation, self._args, self._site, self._timeline = installation, args, site, timeline
