@@ -1,5 +1,6 @@
 //! Selectors: each consumer gets exactly its messages, and no other message is lost.
 
+mod catching_up;
 mod runs;
 
 use std::ops::Range;
@@ -30,7 +31,7 @@ fn world() -> World {
 }
 
 /// One entry. Each message has its number as its payload, and as the property `n`.
-fn entry(numbers: Range<u32>) -> (MessageMetadata, Vec<u8>) {
+pub(crate) fn entry(numbers: Range<u32>) -> (MessageMetadata, Vec<u8>) {
     let mut metadata = MessageMetadata {
         partition_key: Some(numbers.start.to_string()),
         ..Default::default()

@@ -102,6 +102,8 @@ impl Subscription {
             compacted: None,
             untouched: None,
             kept: 0,
+            overtakes: false,
+            only_overtakes: None,
             run: DeliveryRun::default(),
             rule,
         };
@@ -156,6 +158,10 @@ struct DispatchContext<'a, 'l> {
     /// Bytes of reserved output memory that consumers keep after the dispatch pass, because the pass stopped only for a disk read or to
     /// yield.
     kept: usize,
+    /// Whether the current entry may be ahead of entries that message selectors have queued for a ready consumer.
+    overtakes: bool,
+    /// The value of `overtakes` for the rest of the pass, once the other end of the selectors' queue waits for a storage read.
+    only_overtakes: Option<bool>,
     /// The latest deliveries, which are not yet sent to their consumer's session.
     run: DeliveryRun,
     rule: DelayedDeliveryConfig,
@@ -217,21 +223,17 @@ impl DispatchContext<'_, '_> {
             if done == 1 && !self.reserve_for_read(cx, position, source) {
                 return false;
             }
+            if SELECTS && source == DispatchedEntrySource::Queued && self.pass_unseen(cx, position)
+            {
+                continue;
+            }
             let (candidate, mut chosen) = match self.inspect(cx, position, source, now) {
                 EntryDispatchEligibility::Open(candidate, chosen) => (candidate, chosen),
                 EntryDispatchEligibility::Passed => continue,
+                EntryDispatchEligibility::Waits if SELECTS && self.evades(source) => continue,
                 EntryDispatchEligibility::Waits => return false,
             };
-            let sub = &mut *self.sub;
-            let choice = if SELECTS {
-                choice::choose(sub, cx, self.log.state, &candidate, &mut chosen)
-            } else {
-                Some(
-                    sub.dispatcher
-                        .choose(&mut sub.consumers, &candidate, &cx.settings),
-                )
-            };
-            let Some(choice) = choice else {
+            let Some(choice) = self.choose::<SELECTS>(cx, &candidate, &mut chosen) else {
                 self.pass_unselected(position, source);
                 continue;
             };
@@ -265,6 +267,22 @@ impl DispatchContext<'_, '_> {
             }
         }
         true
+    }
+
+    /// Chooses the consumer for an entry. Returns `None` if no ready consumer's selector takes it.
+    #[inline(always)]
+    fn choose<const SELECTS: bool>(
+        &mut self,
+        cx: &mut EngineContext,
+        candidate: &EntryDispatchKeys,
+        chosen: &mut OutgoingEntry,
+    ) -> Option<DispatchDecision> {
+        let sub = &mut *self.sub;
+        if SELECTS {
+            return choice::choose(sub, cx, self.log.state, candidate, chosen, self.overtakes);
+        }
+        let consumers = &mut sub.consumers;
+        Some(sub.dispatcher.choose(consumers, candidate, &cx.settings))
     }
 
     /// Charges an entry to the memory pool that all connections share for unwritten output. Returns `false` if the consumer must wait for

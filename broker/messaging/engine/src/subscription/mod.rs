@@ -455,7 +455,7 @@ impl Subscription {
             reads && next.is_some_and(|next| next <= confirmed.min(self.memory.reads_through()))
         };
         let due = !self.blocked && !self.memory.holds_due() && self.delayed.due() > 0;
-        let due = due || (!self.blocked && selection::next(self, state).is_some());
+        let due = due || (!self.blocked && selection::heads(self, state).is_some());
         let due = due && !self.stopped && self.dispatcher.may_read_new();
         !self.replay.is_empty() || due || self.dispatcher.has_aside(&self.consumers) || new()
     }

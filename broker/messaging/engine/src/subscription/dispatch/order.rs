@@ -8,22 +8,63 @@ use crate::subscription::selection;
 
 impl DispatchContext<'_, '_> {
     /// Returns the next entry to dispatch: first entries that were waiting for a particular
-    /// consumer and can be delivered now; then redelivered entries, due delayed entries and entries
-    /// queued by message selectors, in log order; then new entries.
+    /// consumer and can be delivered now; then the others [in order](Self::in_order).
     #[inline(always)]
     pub(super) fn next<const SELECTS: bool>(
         &mut self,
     ) -> Option<(Position, DispatchedEntrySource)> {
+        if SELECTS {
+            self.overtakes = false;
+        }
         if let Some(position) = self.aside() {
             return Some((position, DispatchedEntrySource::Aside));
         }
         let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.may_read_new();
+        match SELECTS && unblocks {
+            true => self.next_selected(),
+            false => self.in_order(unblocks, None),
+        }
+    }
+
+    /// Serves the consumers that are furthest behind and those that are furthest ahead in turns. So
+    /// catching up delays no new entry of another consumer, and groups that catch up together meet
+    /// and then share their reads.
+    fn next_selected(&mut self) -> Option<(Position, DispatchedEntrySource)> {
+        loop {
+            let Some(heads) = selection::heads(self.sub, self.log.state) else {
+                return self.in_order(true, None);
+            };
+            let is_oldest = self.sub.selection.as_mut()?.alternate();
+            self.overtakes = self.only_overtakes.unwrap_or(!is_oldest);
+            let head = match self.overtakes {
+                true => heads.newest,
+                false => heads.oldest,
+            };
+            if !self.sub.acks(self.log.state).is_acked(head) {
+                let goes_first = !(self.overtakes && heads.has_idle);
+                let next = self.in_order(true, goes_first.then_some(head));
+                return next.or(Some((head, DispatchedEntrySource::Queued)));
+            }
+            self.taken(head, DispatchedEntrySource::Queued);
+        }
+    }
+
+    /// Returns whether the pass goes on although an entry must be read from storage. If the entry is
+    /// queued, the pass continues at the other end of the queue.
+    pub(super) fn evades(&mut self, source: DispatchedEntrySource) -> bool {
+        source == DispatchedEntrySource::Queued
+            && self.only_overtakes.replace(!self.overtakes).is_none()
+    }
+
+    /// Returns the first of the redelivered entries, the due delayed entries and the entry `queued`
+    /// by message selectors, in log order; then new entries.
+    #[inline(always)]
+    fn in_order(
+        &mut self,
+        unblocks: bool,
+        queued: Option<Position>,
+    ) -> Option<(Position, DispatchedEntrySource)> {
         let due = if unblocks { self.due() } else { None };
-        let queued = if SELECTS && unblocks {
-            self.queued()
-        } else {
-            None
-        };
         if let Some(queued) = queued
             && due
                 .iter()
@@ -107,16 +148,6 @@ impl DispatchContext<'_, '_> {
             self.sub.delayed.take(position);
         }
         None
-    }
-
-    fn queued(&mut self) -> Option<Position> {
-        loop {
-            let position = selection::next(self.sub, self.log.state)?;
-            if !self.sub.acks(self.log.state).is_acked(position) {
-                return Some(position);
-            }
-            self.taken(position, DispatchedEntrySource::Queued);
-        }
     }
 
     /// Returns the first entry that was waiting (parked) for a particular consumer and can be

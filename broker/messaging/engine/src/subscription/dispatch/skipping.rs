@@ -4,7 +4,9 @@
 use vela_log::Position;
 
 use super::super::content::DispatchHashKind;
-use super::{DispatchContext, DispatchedEntrySource, EntryDispatchEligibility};
+use super::{DispatchContext, DispatchedEntrySource, EntryDispatchEligibility, PASS_ENTRIES};
+use crate::context::{EngineContext, POLL_WORK};
+use crate::subscription::selection;
 
 impl DispatchContext<'_, '_> {
     /// Holds an entry back if its delivery time has not been reached. Returns `true` if the entry was delayed.
@@ -79,6 +81,33 @@ impl DispatchContext<'_, '_> {
         if let Some(selection) = &mut sub.selection {
             selection.pass(position, is_reserved, &sub.dispatcher, &sub.consumers);
         }
+    }
+
+    /// Moves the consumers that have not seen the queued entry `first` past a few entries that have
+    /// nothing for them. Returns `false` if `first` is to be dispatched instead.
+    pub(super) fn pass_unseen(&mut self, cx: &mut EngineContext, first: Position) -> bool {
+        cx.work += self.sub.consumers.len() / 16;
+        let Some(run) = selection::unseen_run(self.sub, self.log.state, first) else {
+            return false;
+        };
+        let mut pass = |cx: &mut EngineContext, at| {
+            let data = self.read(at, DispatchedEntrySource::Queued).flatten()?;
+            cx.work += 1 + (data.len() >> 10);
+            let ack_set = self.sub.acks(self.log.state).ack_set(at);
+            let ack_set = ack_set.unwrap_or_default().to_vec();
+            let selection = self.sub.selection.as_mut()?;
+            selection.pass_unseen(cx, &run, (at, &data), &ack_set)
+        };
+        let Some(mut next) = pass(cx, first) else {
+            return false;
+        };
+        for _ in 1..PASS_ENTRIES {
+            let Some(at) = next.filter(|_| cx.work < POLL_WORK) else {
+                break;
+            };
+            next = pass(cx, at).flatten();
+        }
+        true
     }
 
     /// Skips an entry that must never be delivered, and marks it for acknowledgment.

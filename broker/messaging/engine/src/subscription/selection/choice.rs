@@ -11,7 +11,6 @@ use crate::context::EngineContext;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::subscription::Subscription;
 use crate::subscription::ack::MAX_WORDS;
-use crate::subscription::chunks::ChunkRouter;
 use crate::subscription::consumers::{Consumer, ConsumerSet};
 use crate::subscription::dispatch::{MessageIdAndRetryCount, OutgoingEntry};
 use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryDispatchKeys};
@@ -30,6 +29,9 @@ pub(crate) struct FilteredBatchOwners {
     /// (excerpts) of the batch omit them, so that acknowledging such a copy cannot acknowledge
     /// them.
     messages: BatchIndexBitSet,
+    /// The mark-delete position, if the entry is dispatched ahead of queued entries. The groups that
+    /// wait for those must not get it yet.
+    overtakes: Option<Position>,
 }
 
 impl FilteredBatchOwners {
@@ -80,6 +82,12 @@ impl FilteredBatchOwners {
     }
 }
 
+/// Returns whether the entry is a chunk that must follow earlier chunks to their consumer.
+fn is_bound(dispatcher: &Dispatcher, candidate: &EntryDispatchKeys) -> bool {
+    matches!((dispatcher, candidate.chunk), (Dispatcher::Shared(chunks), Some(chunk))
+        if chunks.owner(chunk, candidate.position).is_some())
+}
+
 /// Chooses the consumer for an entry of a persistent topic by message selectors, using
 /// [`MessageSelectorState::choose`].
 #[inline(never)]
@@ -89,8 +97,10 @@ pub(crate) fn choose(
     state: &TopicState,
     candidate: &EntryDispatchKeys,
     chosen: &mut OutgoingEntry,
+    overtakes: bool,
 ) -> Option<DispatchDecision> {
-    let claims = FilteredBatchOwners::of(sub, state, candidate.position, chosen);
+    let mut claims = FilteredBatchOwners::of(sub, state, candidate.position, chosen);
+    claims.overtakes = overtakes.then(|| sub.mark_delete(state));
     sub.selection.as_mut()?.choose(
         cx,
         &mut sub.dispatcher,
@@ -119,23 +129,33 @@ impl MessageSelectorState {
         let size = chosen.batch.then_some(chosen.count);
         let only = sole(dispatcher, consumers).map(|it| it.group);
         let batch = (judge.selects() || claims.messages.len() > 0)
-            .then(|| judge.examine(&chosen.data, size, only, settings, &mut cx.work))
+            .then(|| judge.examine(&chosen.data, size, only.as_slice(), settings, &mut cx.work))
             .flatten();
         self.is_judged = batch.is_some();
+        let is_in_order = |it: &Consumer| {
+            let is_behind = |passed| self.queue.is_behind(it.group, passed, candidate.position);
+            !claims.overtakes.is_some_and(is_behind)
+        };
         let Some(batch) = batch else {
-            return (!claims.is_held()).then(|| dispatcher.choose(consumers, candidate, settings));
+            return (!claims.is_held()).then(|| {
+                let is_free = claims.overtakes.is_some() && !is_bound(dispatcher, candidate);
+                match is_free.then(|| consumers.pick_among(is_in_order)).flatten() {
+                    Some(key) => DispatchDecision::Send(key),
+                    None => dispatcher.choose(consumers, candidate, settings),
+                }
+            });
         };
         self.open.open(chosen.count, &chosen.ack_set);
         self.open.remove(&claims.messages);
         (judge.wanted(&self.open) > 0).then_some(())?;
         let selects = |it: &Consumer| {
-            self.open.common(judge.matches(it.group).words()) > 0 && claims.admits(it.group)
+            self.open.common(judge.matches(it.group).words()) > 0
+                && claims.admits(it.group)
+                && is_in_order(it)
         };
-        let owner = |chunks: &ChunkRouter| chunks.owner(candidate.chunk?, candidate.position);
+        let is_free = judge.groups() > 1 && !is_bound(dispatcher, candidate);
         let choice = match dispatcher {
-            Dispatcher::Shared(chunks)
-                if claims.is_held() || (judge.groups() > 1 && owner(chunks).is_none()) =>
-            {
+            Dispatcher::Shared(_) if claims.is_held() || is_free => {
                 cx.work += consumers.len() / 32;
                 DispatchDecision::Send(consumers.pick_among(selects)?)
             }
@@ -152,28 +172,32 @@ impl MessageSelectorState {
             && chosen.batch
             && let Some(mask) = self.excerpt_for(&consumers[key])
         {
-            let ack_set = mask.narrow(&self.open);
-            let made = Permits::finalize(mask.len(), &ack_set).zip(excerpt(
-                &chosen.data,
-                &batch,
-                mask.bits(),
-            ));
             // A batch reaches a consumer whose selector matches none of its messages only if the
             // batch claims to be a chunk.
-            self.is_judged = made.is_some();
-            let Some((permits, data)) = made else {
+            let Some(part) = self.part(chosen, &batch, &mask) else {
+                self.is_judged = false;
                 return (!self.claims.is_held()).then_some(choice);
             };
-            *chosen = OutgoingEntry {
-                data: data.freeze(),
-                sent_count: mask.len(),
-                permits,
-                ack_set,
-                ..*chosen
-            };
-            self.cut = Some(mask);
+            (*chosen, self.cut) = (part, Some(mask));
         }
         Some(choice)
+    }
+
+    /// Reduces an entry, whose unpacked messages are `batch`, to those in `mask`.
+    fn part(
+        &self,
+        whole: &OutgoingEntry,
+        batch: &[u8],
+        mask: &BatchIndexBitSet,
+    ) -> Option<OutgoingEntry> {
+        let ack_set = mask.narrow(&self.open);
+        Some(OutgoingEntry {
+            permits: Permits::finalize(mask.len(), &ack_set)?,
+            data: excerpt(&whole.data, batch, mask.bits())?.freeze(),
+            sent_count: mask.len(),
+            ack_set,
+            ..*whole
+        })
     }
 
     /// Returns the messages of the last evaluated entry that this consumer gets, or `None` if it

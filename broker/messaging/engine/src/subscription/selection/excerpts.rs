@@ -223,7 +223,7 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
                     self.read_chunks.push(at);
                 }
                 let is_cut = matches!(content, EntryContentKind::Messages(it) if it.batch
-                    && judge.examine(&data, Some(it.count), Some(consumer.group), &self.cx.settings, &mut self.work).is_some());
+                    && judge.examine(&data, Some(it.count), &[consumer.group], &self.cx.settings, &mut self.work).is_some());
                 if !is_cut {
                     return (named == at).then_some(());
                 }

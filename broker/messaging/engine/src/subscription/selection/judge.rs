@@ -122,14 +122,14 @@ impl FilterEvaluator {
             + self.groups.len() * size_of::<ConsumerFilterGroup>()
     }
 
-    /// Evaluates each distinct consumer filter, or `only` one, on an entry, and adds the cost to
-    /// `work`. Returns the unpacked batch, which is empty for a non-batched message, or `None` if
-    /// the entry cannot be unpacked or evaluation takes too many steps.
+    /// Evaluates the filters of the groups in `only`, or of all groups if that is empty, on an entry,
+    /// and adds the cost to `work`. Returns the unpacked batch, which is empty for a non-batched
+    /// message, or `None` if the entry cannot be unpacked or evaluation takes too many steps.
     pub(super) fn examine<'a>(
         &mut self,
         data: &'a [u8],
         batch: Option<u32>,
-        only: Option<FilterKey>,
+        only: &[FilterKey],
         settings: &Settings,
         work: &mut usize,
     ) -> Option<Cow<'a, [u8]>> {
@@ -162,23 +162,24 @@ impl FilterEvaluator {
         &mut self,
         message: &Headers<'_>,
         index: u32,
-        only: Option<FilterKey>,
+        only: &[FilterKey],
         budget: &mut SelectorEvalBudget,
     ) -> Option<()> {
         if !self.own.matches(message, budget)? {
             return Some(());
         }
         let mut is_kept = self.groups.is_empty();
-        for (_, group) in self
-            .groups
-            .iter_mut()
-            .filter(|it| only.is_none_or(|only| it.0 == only))
-        {
+        let mut ask = |group: &mut ConsumerFilterGroup| {
             let matches = group.filter.matches(message, budget)?;
             if matches {
                 group.matches.insert(index);
             }
             is_kept |= matches || !group.filter.drops();
+            Some(())
+        };
+        match only {
+            [] => self.groups.iter_mut().try_for_each(|it| ask(it.1))?,
+            _ => only.iter().try_for_each(|it| ask(&mut self.groups[*it]))?,
         }
         if is_kept {
             self.kept.insert(index);

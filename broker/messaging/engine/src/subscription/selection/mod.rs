@@ -28,7 +28,7 @@ use self::entries::PagedPositionSet;
 use self::excerpts::FilteredBatchTracker;
 use self::judge::FilterEvaluator;
 use self::mask::BatchIndexBitSet;
-use self::queue::UnmatchedEntryQueue;
+use self::queue::{QueueHeads, UnmatchedEntryQueue, UnseenRun};
 use self::retries::MessageRetryCounts;
 use super::Subscription;
 use super::ack::{PendingAckRemovalResult, messages_left};
@@ -84,6 +84,8 @@ pub(crate) struct MessageSelectorState {
     /// Whether the stored filter results (in `judge`) are those of the entry being dispatched.
     is_judged: bool,
     queue: UnmatchedEntryQueue,
+    /// Whether the line that is furthest behind was served last. See [`Self::alternate`].
+    was_oldest: bool,
     excerpts: FilteredBatchTracker,
     /// On Exclusive and Failover subscriptions: the entries that have no more messages for the
     /// active consumer.
@@ -155,7 +157,7 @@ impl MessageSelectorState {
                 .examine(
                     data,
                     Some(it.count),
-                    Some(consumer.group),
+                    &[consumer.group],
                     &cx.settings,
                     &mut cx.work,
                 )
@@ -190,7 +192,7 @@ impl MessageSelectorState {
         if self.judge.selects()
             && self
                 .judge
-                .examine(data, size, None, &cx.settings, &mut cx.work)
+                .examine(data, size, &[], &cx.settings, &mut cx.work)
                 .is_some()
         {
             kept = self.judge.kept().len();
@@ -294,6 +296,38 @@ impl MessageSelectorState {
         self.retries = MessageRetryCounts::default();
     }
 
+    /// Returns whether the next entry is for the consumers that are furthest behind. Every second
+    /// one is, and the others are for the consumers that are furthest ahead.
+    pub(super) fn alternate(&mut self) -> bool {
+        self.was_oldest = !self.was_oldest;
+        self.was_oldest
+    }
+
+    /// Evaluates only the filters of the run's groups on one of its entries. If the entry has nothing
+    /// for them and stays queued, passes it and returns the run's next entry, if any. Otherwise
+    /// returns `None`, and the entry is to be dispatched.
+    pub(super) fn pass_unseen(
+        &mut self,
+        cx: &mut EngineContext,
+        run: &UnseenRun,
+        (at, data): (Position, &[u8]),
+        ack_set: &[i64],
+    ) -> Option<Option<Position>> {
+        let EntryContentKind::Messages(it) = content(data, DispatchHashKind::Nothing) else {
+            return None;
+        };
+        let (judge, size) = (&mut self.judge, it.batch.then_some(it.count));
+        judge.examine(data, size, &run.groups, &cx.settings, &mut cx.work)?;
+        self.open.open(it.count, ack_set);
+        let is_wanted = |it: &FilterKey| self.open.common(judge.matches(*it).words()) > 0;
+        let kept = self.open.common(judge.kept().words());
+        if kept == 0 || run.groups.iter().any(is_wanted) {
+            return None;
+        }
+        self.counts.rescheduled += u64::from(kept);
+        Some(self.queue.see(run, at))
+    }
+
     pub(super) fn unqueue(&mut self, at: Position) {
         self.queue.remove(at);
     }
@@ -312,7 +346,7 @@ impl MessageSelectorState {
     pub(super) fn backlog(&self, passed: Position) -> (usize, bool) {
         (
             self.queue.entries().len_after(passed),
-            self.queue.next(passed, |_| true).is_some(),
+            self.queue.heads(passed, |_| true).is_some(),
         )
     }
 
@@ -444,17 +478,31 @@ pub(crate) fn finished_consumer<'a>(
         .filter(|_| next(&sub.read).is_none() && backlog.all(is_passed))
 }
 
-/// Returns the first entry that was waiting for a matching selector and that a ready consumer may
+fn ready_groups(sub: &Subscription) -> impl Fn(FilterKey) -> bool {
+    let ready = BTreeSet::from_iter(sub.consumers.ready().map(|it| sub.consumers[it].group));
+    move |group| ready.contains(&group)
+}
+
+/// Returns the next entries that were waiting for a matching selector and that a ready consumer may
 /// want.
 #[inline(never)]
-pub(super) fn next(sub: &Subscription, state: &TopicState) -> Option<Position> {
+pub(super) fn heads(sub: &Subscription, state: &TopicState) -> Option<QueueHeads> {
     let queue = &sub.selection.as_ref()?.queue;
     if queue.is_empty() || (sub.memory.holds_due() && sub.pending_acks.unacked() >= PAUSED_PENDING)
     {
         return None;
     }
-    let ready = BTreeSet::from_iter(sub.consumers.ready().map(|it| sub.consumers[it].group));
-    queue.next(sub.mark_delete(state), |it| ready.contains(&it))
+    queue.heads(sub.mark_delete(state), ready_groups(sub))
+}
+
+/// Returns the queued entries from `at` on that some ready consumers' filters have not seen.
+pub(super) fn unseen_run(
+    sub: &Subscription,
+    state: &TopicState,
+    at: Position,
+) -> Option<UnseenRun> {
+    let queue = &sub.selection.as_ref()?.queue;
+    queue.unseen_run(sub.mark_delete(state), at, ready_groups(sub))
 }
 
 /// Returns a diagnosis if consumers receive messages that their selectors did not select.

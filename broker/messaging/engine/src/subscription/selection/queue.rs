@@ -1,8 +1,9 @@
 //! Queues the entries of a Shared subscription that match no ready consumer's selector.
 //!
-//! Each group of consumers with the same filter has its own queue of matching entries. A new group
+//! Each group of consumers with the same filter has its own *line* of matching entries. A new group
 //! scans the older entries once, as far as its permits allow. So an entry is not reread while it
-//! waits.
+//! waits. A group gets no entry while its line has an earlier one, so the lines may be served in any
+//! order.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +13,56 @@ use super::entries::PagedPositionSet;
 use crate::keys::FilterKey;
 use crate::subscription::leftovers::DeferredDropQueue;
 
+/// A range of queued entries that are still to be evaluated: exclusive start, inclusive end.
+#[derive(Copy, Clone)]
+struct UnseenRange(Position, Position);
+
+impl Default for UnseenRange {
+    fn default() -> Self {
+        UnseenRange(Position::EARLIEST, Position::EARLIEST)
+    }
+}
+
+impl UnseenRange {
+    fn first(self, all: &PagedPositionSet, passed: Position) -> Option<Position> {
+        let after = Some(self.0.max(passed)).filter(|it| *it < self.1)?;
+        all.next_after(after).filter(|at| *at <= self.1)
+    }
+
+    fn see(&mut self, all: &PagedPositionSet, at: Position) {
+        if self.first(all, Position::EARLIEST) == Some(at) {
+            self.0 = at;
+        }
+    }
+}
+
 struct FilterGroupQueue {
     matches: PagedPositionSet,
-    /// The range of queued entries (exclusive start, inclusive end) on which this message filter
-    /// has not been evaluated yet.
-    unseen: (Position, Position),
+    /// The entries on which this message filter has not been evaluated yet.
+    unseen: UnseenRange,
+}
+
+impl FilterGroupQueue {
+    /// Returns the first entry after `passed` that the filter matches, or has not been evaluated on.
+    fn head(&self, all: &PagedPositionSet, passed: Position) -> Option<Position> {
+        let unseen = self.unseen.first(all, passed).into_iter();
+        unseen.chain(self.matches.next_after(passed)).min()
+    }
+}
+
+/// The first entries of the lines whose groups have a ready consumer.
+#[derive(Copy, Clone)]
+pub(crate) struct QueueHeads {
+    pub(crate) oldest: Position,
+    pub(crate) newest: Position,
+    /// Whether one of these lines is empty, so that its group waits for new entries.
+    pub(crate) has_idle: bool,
+}
+
+/// Consecutive queued entries that the same ready groups have not seen.
+pub(crate) struct UnseenRun {
+    pub(super) groups: Vec<FilterKey>,
+    last: Position,
 }
 
 #[derive(Default)]
@@ -24,6 +70,9 @@ pub(super) struct UnmatchedEntryQueue {
     all: PagedPositionSet,
     last: Option<Position>,
     lines: BTreeMap<FilterKey, FilterGroupQueue>,
+    /// The entries on which the subscription's present selector has not been evaluated yet. They
+    /// hold back no line, because the messages that the earlier selector passed are in the lines.
+    unreviewed: UnseenRange,
 }
 
 impl UnmatchedEntryQueue {
@@ -35,8 +84,8 @@ impl UnmatchedEntryQueue {
         self.all.bytes() == 0
     }
 
-    fn everything(&self) -> (Position, Position) {
-        (Position::EARLIEST, self.last.unwrap_or(Position::EARLIEST))
+    fn everything(&self) -> UnseenRange {
+        UnseenRange(Position::EARLIEST, self.last.unwrap_or(Position::EARLIEST))
     }
 
     pub(super) fn add_group(&mut self, group: FilterKey) {
@@ -52,10 +101,9 @@ impl UnmatchedEntryQueue {
         }
     }
 
-    /// Makes every consumer filter be evaluated again on all queued entries.
+    /// Makes all queued entries be evaluated again, after the subscription's selector has changed.
     pub(super) fn review(&mut self) {
-        let unseen = self.everything();
-        self.lines.values_mut().for_each(|it| it.unseen = unseen);
+        self.unreviewed = self.everything();
     }
 
     /// Queues an entry on which all consumers' message filters have been evaluated.
@@ -66,10 +114,9 @@ impl UnmatchedEntryQueue {
             if matches(*group) {
                 line.matches.insert(at);
             }
-            if at <= line.unseen.1 && self.all.next_after(line.unseen.0) == Some(at) {
-                line.unseen.0 = at;
-            }
+            line.unseen.see(&self.all, at);
         }
+        self.unreviewed.see(&self.all, at);
     }
 
     pub(super) fn remove(&mut self, at: Position) {
@@ -87,34 +134,74 @@ impl UnmatchedEntryQueue {
             .for_each(|it| it.matches.remove_through(last));
     }
 
-    /// Returns the first queued entry after `passed` that the message filter of a ready consumer
-    /// matches, or has not been evaluated on yet.
-    pub(super) fn next(
+    /// Returns where dispatch can continue after `passed`, or `None` if no queued entry is of
+    /// interest to a ready consumer.
+    pub(super) fn heads(
         &self,
         passed: Position,
         is_ready: impl Fn(FilterKey) -> bool,
-    ) -> Option<Position> {
-        let of_line = |(group, line): (&FilterKey, &FilterGroupQueue)| {
-            let unseen = self
-                .all
-                .next_after(line.unseen.0.max(passed))
-                .filter(|at| *at <= line.unseen.1);
-            unseen
-                .into_iter()
-                .chain(line.matches.next_after(passed))
-                .min()
-                .filter(|_| is_ready(*group))
-        };
-        self.lines.iter().filter_map(of_line).min()
+    ) -> Option<QueueHeads> {
+        let mut ready = self.lines.iter().filter(|it| is_ready(*it.0)).peekable();
+        ready.peek()?;
+        let mut oldest = self.unreviewed.first(&self.all, passed);
+        let (mut newest, mut has_idle) = (None, false);
+        for head in ready.map(|it| it.1.head(&self.all, passed)) {
+            oldest = oldest.into_iter().chain(head).min();
+            newest = newest.max(head);
+            has_idle |= head.is_none();
+        }
+        Some(QueueHeads {
+            oldest: oldest?,
+            newest: newest.or(oldest)?,
+            has_idle,
+        })
+    }
+
+    /// Returns whether a group's line has an entry between `passed` and `at`.
+    pub(super) fn is_behind(&self, group: FilterKey, passed: Position, at: Position) -> bool {
+        let line = self.lines.get(&group);
+        line.and_then(|it| it.head(&self.all, passed))
+            .is_some_and(|head| head < at)
+    }
+
+    /// Returns the run that starts with `at`, if that is the next unseen entry of a ready group. The
+    /// run ends where another group's begins, so that the two share their reads from there.
+    pub(super) fn unseen_run(
+        &self,
+        passed: Position,
+        at: Position,
+        is_ready: impl Fn(FilterKey) -> bool,
+    ) -> Option<UnseenRun> {
+        let (mut groups, mut last) = (Vec::new(), Position::LATEST);
+        for (group, line) in &self.lines {
+            let first = line.unseen.first(&self.all, passed);
+            match first.filter(|it| *it >= at && is_ready(*group)) {
+                Some(first) if first > at => last = last.min(first.before()),
+                Some(_) => {
+                    groups.push(*group);
+                    last = last.min(line.unseen.1);
+                }
+                None => {}
+            }
+        }
+        (!groups.is_empty()).then_some(UnseenRun { groups, last })
+    }
+
+    /// Records that the run's groups have seen its entries through `at`. Returns its next entry.
+    pub(super) fn see(&mut self, run: &UnseenRun, at: Position) -> Option<Position> {
+        for group in &run.groups {
+            self.lines.entry(*group).and_modify(|it| it.unseen.0 = at);
+        }
+        UnseenRange(at, run.last).first(&self.all, at)
     }
 
     pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         self.all.clear(leftovers);
-        self.lines
-            .values_mut()
-            .for_each(|it| it.matches.clear(leftovers));
-        self.last = None;
-        self.review();
+        for line in self.lines.values_mut() {
+            line.matches.clear(leftovers);
+            line.unseen = UnseenRange::default();
+        }
+        (self.last, self.unreviewed) = (None, UnseenRange::default());
     }
 
     pub(super) fn bytes(&self) -> usize {
