@@ -180,6 +180,7 @@ impl PerCoreBrokerEngine for Engine {
             }
         }
         self.run_messages(now);
+        self.schemas.next_turn(&mut self.cx, now);
         self.groups.share_out(&mut self.cx, now);
         self.host.apply_policies(&mut self.cx, now);
         self.run_messages(now);
@@ -191,7 +192,7 @@ impl PerCoreBrokerEngine for Engine {
         }
         let has_work = self.host.end_turn(&mut self.cx, now);
         self.work += std::mem::take(&mut self.cx.work) - std::mem::take(&mut self.cx.size_work);
-        has_work || waits || !self.cx.local.is_empty()
+        has_work || waits || self.schemas.has_paused() || !self.cx.local.is_empty()
     }
 
     fn follows_commits(&self) -> bool {

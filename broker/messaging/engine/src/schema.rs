@@ -8,6 +8,7 @@ pub(crate) mod registry;
 pub(super) mod request;
 
 pub(crate) use vela_schema::{
-    Schema, SchemaError, SchemaId, SchemaMetadataWrites, SchemaPolicy, SchemaPutOutcome,
-    SchemaRecord, SchemaType, SchemaVersions, StoredSchema, read_version, version_bytes,
+    AcceptedSchema, Schema, SchemaCheck, SchemaError, SchemaId, SchemaMetadataWrites, SchemaPolicy,
+    SchemaPutOutcome, SchemaRecord, SchemaType, SchemaVersions, StoredSchema, read_version,
+    version_bytes,
 };

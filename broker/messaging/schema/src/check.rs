@@ -1,7 +1,7 @@
 //! Validation of schemas, and compatibility with earlier versions. The rules by type are those of Apache Pulsar
 //! (documentation, "Schema compatibility").
 
-use std::cell::{Cell, OnceCell};
+use std::cell::OnceCell;
 
 use serde_json::Value;
 
@@ -97,8 +97,6 @@ pub(super) struct LazilyParsedSchema<'a> {
     schema: &'a Schema,
     avro: OnceCell<Result<ParsedAvroSchema, AvroError>>,
     canonical: OnceCell<String>,
-    /// The work budget shared by all comparisons of this schema.
-    comparison: Cell<SchemaComparisonBudget>,
 }
 
 impl<'a> LazilyParsedSchema<'a> {
@@ -107,13 +105,7 @@ impl<'a> LazilyParsedSchema<'a> {
             schema,
             avro: OnceCell::new(),
             canonical: OnceCell::new(),
-            comparison: Cell::new(SchemaComparisonBudget::STRICT),
         }
-    }
-
-    /// Disables the validation of field defaults in this schema's comparisons.
-    pub(super) fn allow_any_defaults(&self) {
-        self.comparison.set(SchemaComparisonBudget::ANY_DEFAULTS);
     }
 
     /// Returns the parsed Avro schema, or `None` if this schema type has no Avro definition.
@@ -154,11 +146,13 @@ impl<'a> LazilyParsedSchema<'a> {
     /// # Errors
     ///
     /// [`SchemaError::Incompatible`] with the reason.
-    pub(super) fn follows(&self, old: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
-        let mut comparison = self.comparison.get();
-        let result = compatible_within(old, self.schema, self.avro(), strategy, 0, &mut comparison);
-        self.comparison.set(comparison);
-        result
+    pub(super) fn follows(
+        &self,
+        old: &Schema,
+        strategy: Strategy,
+        comparison: &mut SchemaComparisonBudget,
+    ) -> Result<(), SchemaError> {
+        compatible_within(old, self.schema, self.avro(), strategy, 0, comparison)
     }
 }
 

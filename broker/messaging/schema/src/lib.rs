@@ -11,6 +11,7 @@ mod json;
 mod key_value;
 mod native;
 mod policy;
+mod progress;
 mod record;
 mod versions;
 
@@ -22,6 +23,7 @@ use vela_proto as proto;
 use vela_topic_name::TopicName;
 
 pub use self::policy::{SchemaPolicy, Strategy};
+pub use self::progress::{AcceptedSchema, SchemaCheck};
 pub use self::record::{SchemaMetadataWrites, SchemaRecord};
 pub use self::versions::{SchemaPutOutcome, SchemaVersions, StoredSchema};
 
@@ -278,7 +280,8 @@ impl Schema {
     ///
     /// [`SchemaError::Incompatible`] with the reason.
     pub fn check(&self, old: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
-        check::LazilyParsedSchema::new(self).follows(old, strategy)
+        let mut comparison = avro::SchemaComparisonBudget::STRICT;
+        check::LazilyParsedSchema::new(self).follows(old, strategy, &mut comparison)
     }
 }
 

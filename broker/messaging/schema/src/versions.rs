@@ -4,8 +4,9 @@ use bytes::Bytes;
 use prost::Message;
 use vela_base::format::Feature;
 
+use super::progress::{AcceptedSchema, CheckStage, SchemaCheck};
 use super::{
-    MAX_ALL_VERSIONS, MAX_VERSIONS, Schema, SchemaError, SchemaPolicy, SchemaType, Strategy, check,
+    MAX_ALL_VERSIONS, MAX_VERSIONS, Schema, SchemaError, SchemaPolicy, SchemaType, Strategy,
 };
 
 /// One stored version of a topic's schema.
@@ -181,29 +182,8 @@ impl SchemaVersions {
 
     /// Returns the version number of `schema`, if an equal schema is stored.
     pub fn find(&self, schema: &Schema) -> Option<u64> {
-        self.find_compared(&check::LazilyParsedSchema::new(schema), schema)
-    }
-
-    /// Finds the version number of an equal schema. Searches by bytes first, which usually
-    /// suffices; then by Avro canonical form, where the fingerprint allows a match.
-    fn find_compared(
-        &self,
-        compared: &check::LazilyParsedSchema<'_>,
-        schema: &Schema,
-    ) -> Option<u64> {
-        let all = || self.all.iter().rev();
-        let by_bytes = |stored: &&StoredSchema| {
-            stored.schema.kind == schema.kind && stored.schema.data == schema.data
-        };
-        if let Some(found) = all().find(by_bytes) {
-            return Some(found.version);
-        }
-        let own = compared.fingerprint()?;
-        let by_meaning = |stored: &&StoredSchema| {
-            let alike = stored.fingerprint.is_none_or(|theirs| theirs == own);
-            alike && compared.same(&stored.schema)
-        };
-        all().find(by_meaning).map(|stored| stored.version)
+        let check = SchemaCheck::new(schema, &[CheckStage::Find], Strategy::default());
+        check.finish(self).ok()?.version
     }
 
     /// Approximate bytes in memory.
@@ -218,11 +198,8 @@ impl SchemaVersions {
     /// # Errors
     /// [`SchemaError::Invalid`] with the reason.
     pub fn validate(&self, schema: &Schema) -> Result<(), SchemaError> {
-        let is_invalid = |stored: &StoredSchema| stored.schema.validate().is_err();
-        match schema.validate() {
-            Err(_) if check::is_readable(schema) && self.all.iter().any(is_invalid) => Ok(()),
-            outcome => outcome,
-        }
+        let check = SchemaCheck::new(schema, &[CheckStage::Validate], Strategy::default());
+        check.finish(self).map(drop)
     }
 
     /// Checks that this schema may be the next version.
@@ -230,14 +207,8 @@ impl SchemaVersions {
     /// # Errors
     /// [`SchemaError::Incompatible`] with the reason.
     pub fn check(&self, schema: &Schema, strategy: Strategy) -> Result<(), SchemaError> {
-        if strategy.is_transitive() {
-            let schema = check::LazilyParsedSchema::new(schema);
-            let mut all = self.all.iter();
-            all.try_for_each(|old| schema.follows(&old.schema, strategy))
-        } else {
-            let latest = self.latest();
-            latest.map_or(Ok(()), |old| schema.check(&old.schema, strategy))
-        }
+        let check = SchemaCheck::new(schema, &[CheckStage::Compare], strategy);
+        check.finish(self).map(drop)
     }
 
     /// Adds a schema regardless of the auto-update policy. A known schema keeps its version.
@@ -250,13 +221,27 @@ impl SchemaVersions {
         strategy: Strategy,
         now_ms: u64,
     ) -> Result<SchemaPutOutcome, SchemaError> {
-        self.validate(&schema)?;
-        let compared = check::LazilyParsedSchema::new(&schema);
-        if let Some(version) = self.find_compared(&compared, &schema) {
+        let policy = SchemaPolicy {
+            strategy,
+            ..SchemaPolicy::default()
+        };
+        self.bring(schema, policy, now_ms)
+    }
+
+    /// Adds a schema that [`SchemaCheck::of_producer`] has accepted for these versions, unless it is
+    /// known.
+    ///
+    /// # Errors
+    /// The schema would exceed a limit.
+    pub fn add(
+        &mut self,
+        schema: Schema,
+        accepted: AcceptedSchema,
+        now_ms: u64,
+    ) -> Result<SchemaPutOutcome, SchemaError> {
+        if let Some(version) = accepted.version {
             return Ok(SchemaPutOutcome::Exists(version));
         }
-        let fingerprint = compared.fingerprint();
-        self.check(&schema, strategy)?;
         let bytes = self.size() + schema.size() + 128;
         if self.all.len() >= MAX_VERSIONS || bytes > MAX_ALL_VERSIONS {
             return Err(SchemaError::TooMany(format!(
@@ -271,7 +256,7 @@ impl SchemaVersions {
             version,
             schema,
             added_ms: now_ms,
-            fingerprint,
+            fingerprint: accepted.fingerprint,
         });
         Ok(SchemaPutOutcome::Added(version))
     }
@@ -286,16 +271,8 @@ impl SchemaVersions {
         policy: SchemaPolicy,
         now_ms: u64,
     ) -> Result<SchemaPutOutcome, SchemaError> {
-        if policy.auto_update {
-            return self.put(schema, policy.strategy, now_ms);
-        }
-        self.validate(&schema)?;
-        match self.find(&schema) {
-            Some(version) => Ok(SchemaPutOutcome::Exists(version)),
-            None => Err(SchemaError::Incompatible(
-                "Schema not found and schema auto updating is disabled.".into(),
-            )),
-        }
+        let accepted = SchemaCheck::of_producer(&schema, policy).finish(self)?;
+        self.add(schema, accepted, now_ms)
     }
 
     /// Checks the schema of a consumer of a topic that is in use, without adding it.
@@ -303,35 +280,8 @@ impl SchemaVersions {
     /// # Errors
     /// The schema is invalid, or cannot read the topic's messages.
     pub fn check_consumer(&self, schema: &Schema, policy: SchemaPolicy) -> Result<(), SchemaError> {
-        self.validate(schema)?;
-        if policy.strategy == Strategy::AlwaysCompatible {
-            return Ok(());
-        }
-        if self.all.is_empty() {
-            return Err(SchemaError::Incompatible(format!(
-                "Failed to add schema to an active topic with empty(BYTES) schema: new schema type {}",
-                schema.kind.name()
-            )));
-        }
-        let compared = check::LazilyParsedSchema::new(schema);
-        if self.find_compared(&compared, schema).is_some() {
-            compared.allow_any_defaults();
-        }
-        match policy.strategy {
-            Strategy::Backward
-            | Strategy::Forward
-            | Strategy::ForwardTransitive
-            | Strategy::Full => {
-                let latest = self.latest();
-                latest.map_or(Ok(()), |old| {
-                    compared.follows(&old.schema, Strategy::Backward)
-                })
-            }
-            strategy => {
-                let mut all = self.all.iter();
-                all.try_for_each(|old| compared.follows(&old.schema, strategy))
-            }
-        }
+        let check = SchemaCheck::of_consumer(schema, policy);
+        check.finish(self).map(drop)
     }
 
     /// Deletes all versions, and returns the version number that the deletion uses up.

@@ -251,7 +251,7 @@ fn stored(schemas: &[&Schema]) -> SchemaVersions {
             version,
             schema: (*schema).clone(),
             added_ms: 0,
-            fingerprint: check::LazilyParsedSchema::new(schema).fingerprint(),
+            fingerprint: crate::check::LazilyParsedSchema::new(schema).fingerprint(),
         });
     let (next, all) = (schemas.len() as u64, all.collect());
     SchemaVersions::read(SchemaVersions { next, all }.write()).unwrap()

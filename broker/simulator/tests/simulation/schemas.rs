@@ -3,6 +3,7 @@
 mod compatibility;
 mod keys;
 mod metadata_store;
+mod turns;
 mod versions;
 
 use bytes::Bytes;

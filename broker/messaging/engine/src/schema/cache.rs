@@ -1,24 +1,15 @@
 //! The schemas that a core keeps in memory.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::task::Poll;
 
 use vela_base::invariant::subtract;
-use vela_proto::ServerError;
 
-use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest};
-use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
+use super::{AcceptedSchema, SchemaCheck, SchemaError, SchemaId, SchemaRecord, StoredSchema};
 
-/// Number of recent checks whose result a record remembers. A client asks once for each partition,
-/// and a check may compare all versions.
+/// Number of recent checks whose progress or result a record remembers. A client asks once for each
+/// partition, and a check may compare all versions.
 const VERDICTS_MAX: usize = 4;
-
-#[derive(Debug)]
-struct SchemaVerdict {
-    query: SchemaQuery,
-    policy: SchemaPolicy,
-    result: SchemaCheckResult,
-    size: usize,
-}
 
 #[derive(Debug)]
 pub(super) struct CachedSchemaRecord {
@@ -27,21 +18,31 @@ pub(super) struct CachedSchemaRecord {
     /// (unknown) after a change notification.
     pub(super) stored: Option<u64>,
     /// The last checks against this record, oldest first; at most [`VERDICTS_MAX`].
-    verdicts: VecDeque<SchemaVerdict>,
+    checks: VecDeque<SchemaCheck>,
+    /// The bytes of the record, without those of the checks.
     size: usize,
     used: u64,
 }
 
 impl CachedSchemaRecord {
-    /// Returns the result of an equal check against this record, if it is remembered.
-    pub(super) fn verdict(
-        &self,
-        query: &SchemaQuery,
-        policy: SchemaPolicy,
-    ) -> Option<SchemaCheckResult> {
-        let mut verdicts = self.verdicts.iter();
-        let found = verdicts.find(|it| it.policy == policy && it.query == *query)?;
-        Some(found.result.clone())
+    /// [Advances](SchemaCheck::advance) a remembered check that is like `new`, or else `new`.
+    pub(super) fn check(
+        &mut self,
+        new: SchemaCheck,
+        allowance: &mut usize,
+    ) -> Poll<Result<AcceptedSchema, SchemaError>> {
+        let like = self.checks.iter().position(|it| it.is_like(&new));
+        let mut check = like.and_then(|it| self.checks.remove(it)).unwrap_or(new);
+        let result = check.advance(self.record.versions(), allowance);
+        if self.checks.len() == VERDICTS_MAX {
+            self.checks.pop_front();
+        }
+        self.checks.push_back(check);
+        result
+    }
+
+    fn size(&self) -> usize {
+        self.size + self.checks.iter().map(SchemaCheck::size).sum::<usize>()
     }
 }
 
@@ -77,44 +78,25 @@ impl SchemaCache {
         let cached = CachedSchemaRecord {
             record,
             stored,
-            verdicts: VecDeque::new(),
+            checks: VecDeque::new(),
             size,
             used: self.clock,
         };
         self.known.insert(id, cached);
     }
 
-    /// Remembers the result of a check until the record changes.
-    pub(super) fn remember(
+    /// Runs `work`, which may [check](CachedSchemaRecord::check) schemas, on a cached record, and
+    /// marks the record as recently used.
+    pub(super) fn with<T>(
         &mut self,
-        request: &SchemaRequest,
-        policy: SchemaPolicy,
-        result: &SchemaCheckResult,
-    ) {
-        let Some(known) = self.known.get_mut(&request.id) else {
-            return;
-        };
-        // Other results may depend on the free memory, and other requests are cheap.
-        let is_final = matches!(result, Ok(_) | Err((ServerError::IncompatibleSchema, _)));
-        if !is_final
-            || request.schema().is_none()
-            || known.verdict(&request.query, policy).is_some()
-        {
-            return;
-        }
-        let text = result.as_ref().err().map_or(0, |(_, text)| text.len());
-        let size = size_of::<SchemaVerdict>() + request.bytes() + text;
-        let is_full = known.verdicts.len() == VERDICTS_MAX;
-        let oldest = known.verdicts.pop_front_if(|_| is_full);
-        let freed = oldest.map_or(0, |it| it.size);
-        known.verdicts.push_back(SchemaVerdict {
-            query: request.query.clone(),
-            policy,
-            result: result.clone(),
-            size,
-        });
-        known.size = known.size + size - freed;
-        self.bytes = self.bytes + size - freed;
+        id: &SchemaId,
+        work: impl FnOnce(&mut CachedSchemaRecord) -> T,
+    ) -> Option<T> {
+        let before = self.get(id)?.size();
+        let known = self.known.get_mut(id)?;
+        let result = work(known);
+        self.bytes = self.bytes + known.size() - before;
+        Some(result)
     }
 
     /// Adds the schema version that was read from metadata key `key` to the cached schema record,
@@ -130,7 +112,7 @@ impl SchemaCache {
 
     pub(super) fn remove(&mut self, id: &SchemaId) -> Option<CachedSchemaRecord> {
         let gone = self.known.remove(id)?;
-        subtract!(self.bytes, gone.size, "bytes of cached schemas");
+        subtract!(self.bytes, gone.size(), "bytes of cached schemas");
         Some(gone)
     }
 

@@ -1,13 +1,16 @@
 //! Decides how the schema registry handles one request, given the stored record of the schema.
 
+use std::task::Poll;
+
 use vela_limiter::{Account, Kind};
 use vela_proto::ServerError;
 
+use super::cache::CachedSchemaRecord;
 use super::registry::asker;
 use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest};
 use super::{
-    Schema, SchemaError, SchemaId, SchemaPolicy, SchemaPutOutcome, SchemaRecord, SchemaVersions,
-    StoredSchema,
+    AcceptedSchema, Schema, SchemaCheck, SchemaError, SchemaId, SchemaPolicy, SchemaPutOutcome,
+    SchemaRecord, SchemaVersions, StoredSchema,
 };
 use crate::cost;
 use crate::time::Now;
@@ -18,29 +21,60 @@ pub(super) enum SchemaRequestAction {
     Schema(Option<StoredSchema>),
     Fetch(u64, String),
     Store(SchemaVersions, u64),
+    /// The check of the request's schema continues in a later event loop iteration.
+    Pause,
+}
+
+/// Returns the check that a request needs now, if any.
+fn needed_check(
+    policy: SchemaPolicy,
+    request: &SchemaRequest,
+    record: &SchemaRecord,
+) -> Option<SchemaCheck> {
+    let (schema, latest) = (request.schema()?, record.versions().latest());
+    let is_complete = record.missing().is_none();
+    match request.query {
+        SchemaQuery::Consume {
+            idle: true,
+            is_read_only,
+            ..
+        } if latest.is_none() => {
+            (is_complete && !is_read_only).then(|| SchemaCheck::of_producer(schema, policy))
+        }
+        SchemaQuery::Consume { .. } => {
+            is_complete.then(|| SchemaCheck::of_consumer(schema, policy))
+        }
+        // Most producers send the latest schema version, which can be answered without reading
+        // earlier versions.
+        _ => (is_complete
+            || latest.is_some_and(|it| {
+                (it.schema.kind, &it.schema.data) == (schema.kind, &schema.data)
+            }))
+        .then(|| SchemaCheck::of_producer(schema, policy)),
+    }
 }
 
 /// Decides whether a schema request can be answered from the cached versions, or needs a read or
-/// write of the metadata store.
+/// write of the metadata store. Its check uses up `allowance`, in bytes of definitions.
 pub(super) fn decide(
     account: &Account,
     policy: SchemaPolicy,
     request: &SchemaRequest,
-    record: &SchemaRecord,
+    known: &mut CachedSchemaRecord,
+    allowance: &mut usize,
     now: Now,
 ) -> SchemaRequestAction {
-    let versions = record.versions();
-    if let (Some(schema), Some((version, key))) = (request.schema(), record.missing()) {
-        // Most producers send the latest schema version, which can be answered without reading
-        // earlier versions.
-        if let SchemaQuery::Bring(_) | SchemaQuery::Find { .. } | SchemaQuery::Replicate(_) =
-            request.query
-            && let Some(latest) = versions.latest()
-            && (latest.schema.kind, &latest.schema.data) == (schema.kind, &schema.data)
-            && versions.validate(schema).is_ok()
-        {
-            return SchemaRequestAction::Answer(Ok(Some(latest.version)));
-        }
+    let checked =
+        match needed_check(policy, request, &known.record).map(|it| known.check(it, allowance)) {
+            Some(Poll::Pending) => return SchemaRequestAction::Pause,
+            Some(Poll::Ready(checked)) => Some(checked),
+            None => None,
+        };
+    let (record, versions) = (&known.record, known.record.versions());
+    if let Some((version, key)) = record.missing()
+        && request.schema().is_some()
+        && !matches!(checked, Some(Ok(_)))
+    {
         // Check memory first, because the schema versions read so far cannot be evicted until all
         // the other versions have been read.
         let bytes = versions.size() as u64;
@@ -49,46 +83,42 @@ pub(super) fn decide(
             Err(cause) => SchemaRequestAction::Answer(Err(cost::refusal(cause))),
         };
     }
-    let bring = |schema| bring(account, &request.id, versions, schema, policy, now);
-    match &request.query {
-        SchemaQuery::Get(None) => SchemaRequestAction::Schema(versions.latest().cloned()),
-        SchemaQuery::GetLive(version) if record.is_deleted(*version) => {
+    let bring = |schema, checked| bring(account, &request.id, versions, schema, checked, now);
+    match (&request.query, checked) {
+        (SchemaQuery::Get(None), _) => SchemaRequestAction::Schema(versions.latest().cloned()),
+        (SchemaQuery::GetLive(version), _) if record.is_deleted(*version) => {
             SchemaRequestAction::Schema(None)
         }
-        SchemaQuery::Get(Some(version)) | SchemaQuery::GetLive(version) => {
+        (SchemaQuery::Get(Some(version)) | SchemaQuery::GetLive(version), _) => {
             match (versions.get(*version), record.key_of(*version)) {
                 (None, Some(key)) => SchemaRequestAction::Fetch(*version, key),
                 (found, _) => SchemaRequestAction::Schema(found.cloned()),
             }
         }
-        SchemaQuery::Bring(schema) | SchemaQuery::Replicate(schema) => bring(schema),
-        SchemaQuery::Find { schema, denial } => without_storing(bring(schema), versions, denial),
-        SchemaQuery::Consume {
-            schema,
-            idle,
-            is_read_only,
-        } if *idle && versions.latest().is_none() => {
-            if *is_read_only {
-                SchemaRequestAction::Answer(Ok(None))
-            } else {
-                bring(schema)
-            }
-        }
-        SchemaQuery::Consume { schema, .. } => match versions.check_consumer(schema, policy) {
-            Ok(()) => SchemaRequestAction::Answer(Ok(None)),
-            Err(error) => match record.last_deleted() {
-                Some((version, key)) => SchemaRequestAction::Fetch(version, key),
-                None => refused(error),
-            },
-        },
-        SchemaQuery::Plain if policy.enforced && versions.latest().is_some() => {
+        (SchemaQuery::Plain, _) if policy.enforced && versions.latest().is_some() => {
             let text = format!(
                 "Topic {} has a schema and its namespace has schemaValidationEnforced: producers need a schema",
                 request.id
             );
             SchemaRequestAction::Answer(Err((ServerError::IncompatibleSchema, text)))
         }
-        SchemaQuery::Plain => SchemaRequestAction::Answer(Ok(None)),
+        (SchemaQuery::Plain, _) | (_, None) => SchemaRequestAction::Answer(Ok(None)),
+        (SchemaQuery::Bring(schema) | SchemaQuery::Replicate(schema), Some(checked)) => {
+            bring(schema, checked)
+        }
+        (SchemaQuery::Find { schema, denial }, Some(checked)) => {
+            without_storing(bring(schema, checked), versions, denial)
+        }
+        (SchemaQuery::Consume { schema, idle, .. }, Some(checked))
+            if *idle && versions.latest().is_none() =>
+        {
+            bring(schema, checked)
+        }
+        (SchemaQuery::Consume { .. }, Some(Ok(_))) => SchemaRequestAction::Answer(Ok(None)),
+        (SchemaQuery::Consume { .. }, Some(Err(error))) => match record.last_deleted() {
+            Some((version, key)) => SchemaRequestAction::Fetch(version, key),
+            None => refused(error),
+        },
     }
 }
 
@@ -118,17 +148,15 @@ fn bring(
     id: &SchemaId,
     versions: &SchemaVersions,
     schema: &Schema,
-    policy: SchemaPolicy,
+    checked: Result<AcceptedSchema, SchemaError>,
     now: Now,
 ) -> SchemaRequestAction {
-    // Look for a known schema first, which avoids cloning all schema versions.
-    if versions.validate(schema).is_ok()
-        && let Some(version) = versions.find(schema)
-    {
+    // A known schema needs no clone of all schema versions.
+    if let Some(version) = checked.as_ref().ok().and_then(|it| it.version) {
         return SchemaRequestAction::Answer(Ok(Some(version)));
     }
     let mut versions = versions.clone();
-    match versions.bring(schema.clone(), policy, now.wall_ms) {
+    match checked.and_then(|it| versions.add(schema.clone(), it, now.wall_ms)) {
         Ok(SchemaPutOutcome::Exists(version)) => SchemaRequestAction::Answer(Ok(Some(version))),
         Ok(SchemaPutOutcome::Added(version)) => {
             let (owner, bytes) = (cost::owner_of(id.as_str()), versions.size() as u64);

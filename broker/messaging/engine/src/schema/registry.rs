@@ -37,6 +37,9 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 const MAX_KEPT: usize = 32 << 20;
 /// Maximum attempts at a metadata compare-and-set that conflicts with other changes of the schema.
 const MAX_TRIES: u32 = 8;
+/// Bytes of definitions that schema checks parse per event loop iteration, about a millisecond of work. The checks then pause, and
+/// continue in turns.
+const CHECKED_BYTES: usize = 32 << 10;
 
 /// Maximum number of version numbers searched backward for the last version of a deleted schema.
 const REPEATED_DELETIONS: u64 = 16;
@@ -49,6 +52,10 @@ pub(crate) struct PerCoreSchemaRegistry {
     writes: BTreeMap<SchemaId, PendingSchemaWrite>,
     tokens: BTreeMap<u64, SchemaId>,
     next_token: u64,
+    /// The tokens of the schemas whose check has paused, in the order in which they continue.
+    paused: VecDeque<u64>,
+    /// What is left of [`CHECKED_BYTES`].
+    allowance: usize,
     /// The memory charge for the cached schema versions.
     charge: Charge,
     waiting: FixedShares<MAX_WAITING>,
@@ -80,7 +87,21 @@ impl PerCoreSchemaRegistry {
         self.work(cx, id, VecDeque::from([(request, charge)]), 0, now);
     }
 
-    /// Answers the requests for one schema in order, until one has to wait for the metadata store.
+    /// Renews the allowance of schema checks, and continues the paused ones.
+    pub(crate) fn next_turn(&mut self, cx: &mut EngineContext, now: Now) {
+        self.allowance = CHECKED_BYTES;
+        while self.allowance > 0
+            && let Some((id, busy)) = self.paused.pop_front().and_then(|it| self.take(it))
+        {
+            self.work(cx, id, busy.waiting, busy.tries, now);
+        }
+    }
+
+    pub(crate) fn has_paused(&self) -> bool {
+        !self.paused.is_empty()
+    }
+
+    /// Answers the requests for one schema in order, until one has to wait for the metadata store or for a later event loop iteration.
     fn work(
         &mut self,
         cx: &mut EngineContext,
@@ -93,13 +114,12 @@ impl PerCoreSchemaRegistry {
             return busy.waiting.append(&mut waiting);
         }
         while let Some((request, _)) = waiting.front() {
-            let Some(known) = self.cache.get(&id) else {
+            let (policy, allowance) = (policy_for(cx, request), &mut self.allowance);
+            let decide = |it: &mut _| decide(&cx.account, policy, request, it, allowance, now);
+            let Some(decision) = self.cache.with(&id, decide) else {
                 return self.read(cx, id, Vec::new(), waiting, tries);
             };
-            let policy = policy_for(cx, request);
-            let verdict = known.verdict(&request.query, policy);
-            let decide = || decide(&cx.account, policy, request, &known.record, now);
-            match verdict.map_or_else(decide, SchemaRequestAction::Answer) {
+            match decision {
                 decision
                     if let Some(write) =
                         self.writes.get_mut(&id).filter(|it| it.delays(&decision)) =>
@@ -108,7 +128,8 @@ impl PerCoreSchemaRegistry {
                     continue;
                 }
                 SchemaRequestAction::Store(versions, version) => {
-                    let Some(expected) = known.stored else {
+                    let known = self.cache.get(&id);
+                    let Some((known, expected)) = known.zip(known.and_then(|it| it.stored)) else {
                         // Read the schema's record first, because a compare-and-set needs its version in the metadata store.
                         return self.read(cx, id, Vec::new(), waiting, tries);
                     };
@@ -121,13 +142,8 @@ impl PerCoreSchemaRegistry {
                             copied: 0,
                             expected,
                         };
-                        self.store(
-                            cx,
-                            id.clone(),
-                            new,
-                            SchemaRequestQueue::from_iter(waiting.pop_front()),
-                            tries + 1,
-                        );
+                        let first = SchemaRequestQueue::from_iter(waiting.pop_front());
+                        self.store(cx, id.clone(), new, first, tries + 1);
                         continue;
                     }
                     let text = "The topic's schema keeps changing; try again".to_owned();
@@ -138,9 +154,11 @@ impl PerCoreSchemaRegistry {
                     break;
                 }
                 SchemaRequestAction::Schema(found) => answer_schema(cx, request, found),
-                SchemaRequestAction::Answer(decided) => {
-                    self.cache.remember(request, policy, &decided);
-                    answer(cx, request, decided)
+                SchemaRequestAction::Answer(decided) => answer(cx, request, decided),
+                SchemaRequestAction::Pause => {
+                    let token = self.wait(id, SchemaReadState::Checking, waiting, tries);
+                    self.paused.push_back(token);
+                    break;
                 }
             }
             self.done(waiting.pop_front());
@@ -317,6 +335,10 @@ impl PerCoreSchemaRegistry {
         let (mut waiting, tries) = (busy.waiting, busy.tries);
         let read = match (busy.state, result) {
             (_, Err(text)) => return self.fail(cx, waiting, error_code::TEMPORARY, &text),
+            (SchemaReadState::Checking, _) => {
+                broken!("schema request {token} reads nothing");
+                Ok(())
+            }
             (SchemaReadState::Reading { stale, copied }, _) if stale => {
                 return self.read(cx, id, copied, waiting, tries);
             }
@@ -338,13 +360,7 @@ impl PerCoreSchemaRegistry {
                     .is_some_and(|it| matches!(it.0.query, SchemaQuery::Consume { .. }))
                     && let Some((earlier, key)) = self.before_deletion(&id, version, &key) =>
             {
-                let token = self.wait(
-                    id,
-                    SchemaReadState::Fetching(earlier, key.clone()),
-                    waiting,
-                    tries,
-                );
-                return cx.effects.metadata_reads.push((token, key));
+                return self.fetch(cx, id, (earlier, key), waiting, tries);
             }
             (SchemaReadState::Fetching(version, key), Ok(found)) => {
                 let found = found.map(|(value, _)| SchemaRecord::read_version(version, value));

@@ -35,6 +35,11 @@ impl SchemaComparisonBudget {
         check_defaults: false,
         ..Self::STRICT
     };
+
+    /// Returns the number of type pairs that may still be visited.
+    pub fn left(&self) -> usize {
+        self.left
+    }
 }
 
 struct AvroSchemaResolver<'a> {

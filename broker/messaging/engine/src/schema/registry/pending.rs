@@ -8,7 +8,7 @@ use super::super::SchemaMetadataWrites;
 use super::super::decision::SchemaRequestAction;
 use super::super::request::SchemaRequest;
 
-/// The metadata read that a schema's pending requests are waiting for.
+/// The metadata read or the check that a schema's pending requests are waiting for.
 #[derive(Debug)]
 pub(super) enum SchemaReadState {
     /// The schema's main metadata key (its record) is being read.
@@ -20,6 +20,8 @@ pub(super) enum SchemaReadState {
     },
     /// An earlier schema version is being read: its number and its metadata key.
     Fetching(u64, String),
+    /// Nothing is being read: the first request's check has paused.
+    Checking,
 }
 
 /// A new schema version that is being stored, one metadata write after another.
