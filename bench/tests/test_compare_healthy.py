@@ -7,7 +7,7 @@ import pytest
 
 from checks.healthy.clients import SIZE_CLASSES, Messages, judge, scripts
 from checks.healthy.connections import Target, shard_of
-from checks.healthy.process import ClientProcess, Script
+from checks.healthy.process import ANY_REFUSAL, SHORT_OF_MEMORY, ClientProcess, Script
 from compare.pipeline import Refused
 from harness.polling import eventually
 
@@ -33,8 +33,8 @@ class Stalled(Script):
 class Failing(Script):
     name = "a failing client"
 
-    def __init__(self, error, may_be_refused):
-        self.error, self.may_be_refused = error, may_be_refused
+    def __init__(self, error, expected_refusal):
+        self.error, self.expected_refusal = error, expected_refusal
 
     def step(self, number, timer):
         with timer.waiting_for("its producer"):
@@ -57,16 +57,16 @@ def test_a_wait_that_never_ends_is_named():
     assert process.longest in process.waits
 
 
-@pytest.mark.parametrize(("error", "may_be_refused", "holds"), [
-    (Refused("short of memory"), True, True), (Refused("short of memory"), False, False),
-    (Refused("TooManyRequests"), True, False), (ConnectionError("closed"), True, False),
+@pytest.mark.parametrize(("error", "expected", "holds"), [
+    (Refused("short of memory"), SHORT_OF_MEMORY, True), (Refused("short of memory"), None, False),
+    (Refused("TooManyRequests"), SHORT_OF_MEMORY, False), (Refused("503"), ANY_REFUSAL, True), (ConnectionError(), ANY_REFUSAL, False),
 ])
-def test_only_an_expected_refusal_for_memory_is_no_failure(error, may_be_refused, holds):
-    with ClientProcess([Failing(error, may_be_refused)]) as process:
+def test_only_an_expected_refusal_is_no_failure(error, expected, holds):
+    with ClientProcess([Failing(error, expected)]) as process:
         eventually(process.tour())
     verdict, evidence = judge([process], 60)
     assert verdict is holds
-    assert ("1 refusals for memory" if holds else f"a failing client failed at its producer: {error!r}") in evidence
+    assert ("1 expected refusals" if holds else f"a failing client failed at its producer: {error!r}") in evidence
 
 
 def test_clients_that_were_never_served_do_not_pass():

@@ -16,20 +16,19 @@ import socket
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 
-from compare.pipeline import ack, flow, producer, send, subscribe
-from compare.processes import require
+from compare.pipeline import Refused, ack, flow, producer, send, subscribe
 from helpers import raw_websocket
 from rawpulsar.frames import command_frame
 
 from .connections import Admin, Connection, Target, web_socket
-from .process import ClientProcess, Script, Timer
+from .process import ClientProcess, Script, Timer, Wait
 
 #: The longest that a healthy client may wait.
 MOST_SECONDS = 1.0
-OTHER_TENANT, NAMESPACE = "quiet", "healthy"
+OTHER_TENANT, OTHER_ADDRESS, NAMESPACE = "quiet", "127.0.1.1", "healthy"
 TINY, STEADY_PAUSE = 8, 0.05
 #: The sizes of each class in bytes, and the seconds between two of its messages.
 SIZE_CLASSES = {(TINY,): 0.2, (100_000,): 0.5, (200_000, 1_000_000, 500_000): 1.5, (5_000_000,): 8.0}
@@ -151,7 +150,8 @@ class WebSocketPair(Pair):
             return super().publish(size)
         self.web_producer.socket.sendall(send_text(size))
         answer = self.web_producer.receive()
-        require(answer["result"] == "ok", str(answer))
+        if answer["result"] != "ok":
+            raise Refused(str(answer))
 
     def receive(self) -> None:
         self.web_consumer.send({"messageId": next_message_id(self.web_consumer)})
@@ -221,13 +221,20 @@ def create_namespaces(target: Target, offenders_tenant: str) -> None:
 
 
 class HealthyClients(ClientProcess):
-    """With `fills_memory`, the offenders' tenant may have used up its memory, so that a prompt refusal is a right answer to it."""
+    """`expected_refusals` has the `Script.expected_refusal` of the offenders' tenant, and that of the other."""
 
-    def __init__(self, target: Target, offenders_tenant: str, fills_memory: bool = False) -> None:
-        neighbours = scripts(target, offenders_tenant, "the offenders' tenant")
-        for script in neighbours:
-            script.may_be_refused = fills_memory
-        super().__init__([*neighbours, *scripts(target, OTHER_TENANT, "another tenant")])
+    def __init__(self, target: Target, offenders_tenant: str, expected_refusals: tuple[str | None, str | None] = (None, None)) -> None:
+        tenants = (scripts(target, offenders_tenant, "the offenders' tenant"),
+                   scripts(replace(target, source=OTHER_ADDRESS), OTHER_TENANT, "another tenant"))
+        for tenant, expected in zip(tenants, expected_refusals, strict=True):
+            for script in tenant:
+                script.expected_refusal = expected
+        super().__init__(list(itertools.chain(*tenants)))
+
+
+def longest_waits(processes: Sequence[ClientProcess]) -> list[Wait]:
+    """That of each client, with the longest last."""
+    return sorted({wait.client: wait for wait in sorted(wait for each in processes for wait in each.waits)}.values())
 
 
 def judge(processes: Sequence[ClientProcess], most_seconds: float) -> tuple[bool, str]:
@@ -238,5 +245,5 @@ def judge(processes: Sequence[ClientProcess], most_seconds: float) -> tuple[bool
     evidence = [f"{longest}" if longest else "no client was served",
                 f"{sum(wait.seconds > MOST_SECONDS for wait in waits)} of {len(waits)} waits took over {MOST_SECONDS:g} s"
                 + (f", and {most_seconds:g} s are allowed" if MOST_SECONDS < most_seconds < math.inf else ""),
-                *[f"{refusals} refusals for memory"] * bool(refusals), *failures]
+                *[f"{refusals} expected refusals"] * bool(refusals), *failures]
     return bool(longest and longest.seconds <= most_seconds and not failures), "; ".join(evidence)

@@ -40,6 +40,8 @@ class Target:
     token: str = ""
     #: The file of the certificate authority, if the ports use TLS.
     authority: str = ""
+    #: The clients' own address. Without authentication, the broker shares its memory for connections between addresses.
+    source: str = ""
 
     @property
     def tls(self) -> ssl.SSLContext | None:
@@ -48,6 +50,10 @@ class Target:
     @property
     def headers(self) -> dict[str, str]:
         return bearer(self.token) if self.token else {}
+
+    @property
+    def bound(self) -> tuple[str, int] | None:
+        return (self.source, 0) if self.source else None
 
     def owns(self, topic: str) -> bool:
         return shard_of(topic, self.shards) in self.owned
@@ -64,7 +70,7 @@ class Connection:
 
     def __init__(self, target: Target) -> None:
         address = urlparse(target.url)
-        self.socket = socket.create_connection((address.hostname, address.port or 0))
+        self.socket = socket.create_connection((address.hostname, address.port or 0), source_address=target.bound)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if target.tls:
             self.socket = target.tls.wrap_socket(self.socket, server_hostname="localhost")
@@ -97,8 +103,9 @@ class Connection:
 
 
 def web_socket(target: Target, kind: str, topic: str, rest: str = "") -> raw_websocket.WebSocket:
+    url = f"{target.admin}/ws/v2/{kind}/{topic.replace('://', '/')}{rest}"
     try:
-        opened = raw_websocket.WebSocket(f"{target.admin}/ws/v2/{kind}/{topic.replace('://', '/')}{rest}", target.headers, target.tls)
+        opened = raw_websocket.WebSocket(url, target.headers, target.tls, target.source)
     except raw_websocket.Refused as error:
         raise Refused(f"{error.status}: {error.text}") from None
     opened.socket.settimeout(None)
@@ -110,8 +117,8 @@ class Admin:
 
     def __init__(self, target: Target) -> None:
         self._headers, port = {"Content-Type": "application/json", **target.headers}, urlparse(target.admin).port
-        self._connection = (http.client.HTTPSConnection("localhost", port, context=target.tls) if target.tls
-                            else http.client.HTTPConnection(urlparse(target.admin).netloc))
+        self._connection = (http.client.HTTPSConnection("localhost", port, context=target.tls, source_address=target.bound) if target.tls
+                            else http.client.HTTPConnection(urlparse(target.admin).netloc, source_address=target.bound))
 
     def call(self, method: str, path: str, body: object = None, allowed: tuple[int, ...] = ()) -> bytes:
         """`path` may begin with the full name of a topic."""

@@ -19,7 +19,7 @@ from compare.pipeline import Refused
 from harness.children import spawn
 
 REPORT_SECONDS = 0.05
-SHORT_OF_MEMORY = "short of memory"
+SHORT_OF_MEMORY, ANY_REFUSAL = "short of memory", ""
 
 
 class Wait(NamedTuple):
@@ -62,8 +62,8 @@ class Script:
     pause: float | None = None
     #: In a tour, it takes so many steps without a pause.
     tour_steps = 1
-    #: Whether a refusal for memory only ends the step.
-    may_be_refused = False
+    #: A refusal that contains this text only ends the step.
+    expected_refusal: str | None = None
 
     def prepare(self) -> None:
         """Its waits are not recorded."""
@@ -97,7 +97,7 @@ class Runner(threading.Thread):
         try:
             work()
         except Refused as error:
-            if not (self._script.may_be_refused and SHORT_OF_MEMORY in str(error)):
+            if (expected := self._script.expected_refusal) is None or expected not in str(error):
                 raise
             self.refusals += 1
         self.steps += 1

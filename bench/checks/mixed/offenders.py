@@ -21,7 +21,7 @@ from rawpulsar.frames import batch_payload, command_frame
 
 from ..healthy.clients import next_message_id
 from ..healthy.connections import Admin, Connection, Target, web_socket
-from ..healthy.process import Script, Timer, Wait
+from ..healthy.process import SHORT_OF_MEMORY, Script, Timer, Wait
 
 #: The official clients' default for the size of a batch.
 BATCH_BYTES = 128 << 10
@@ -43,7 +43,7 @@ def batch(count: int, size: int, **properties: str) -> bytes:
 class Offender(Script):
     """The fields of a subclass are what is drawn."""
 
-    may_be_refused = True
+    expected_refusal = SHORT_OF_MEMORY
 
     def place(self, target: Target, tenant: str) -> None:
         """It uses only the topics of this broker."""

@@ -13,8 +13,8 @@ from compare.processes import Unable, require
 from compare.servers import call
 from harness.polling import TimedOut
 
-from ..healthy.clients import MOST_SECONDS, HealthyClients, create_namespaces
-from ..healthy.process import REPORT_SECONDS, ClientProcess, Wait
+from ..healthy.clients import MOST_SECONDS, HealthyClients, create_namespaces, longest_waits
+from ..healthy.process import REPORT_SECONDS, SHORT_OF_MEMORY, ClientProcess, Wait
 from . import rules
 from .clients import Clients, together
 from .draw import Installation
@@ -181,7 +181,8 @@ class Trial:
 
     async def _start_healthy(self) -> None:
         for broker in self._site.brokers:
-            self._healthy.append(HealthyClients(self._site.target(broker), self._installation.shared_tenant, fills_memory=True))
+            # The shared tenant may have filled the memory. The rule of refusals judges that.
+            self._healthy.append(HealthyClients(self._site.target(broker), self._installation.shared_tenant, (SHORT_OF_MEMORY, None)))
             self._processes.append(self._healthy[-1])
         await self._until([each.is_prepared for each in self._healthy], "the healthy clients have not connected")
         await self._healthy_round()
@@ -243,8 +244,7 @@ class Trial:
         if any(each.total("vela_invariant_broken_total") for each in samples):
             problems.append("a broker counts a broken invariant")
         done = f"{sum(each.deliveries for each in self._clients)} deliveries, {sum(each.reconnects for each in self._clients)} reconnects"
-        longest_waits = {wait.client: wait for wait in sorted(wait for each in self._processes for wait in each.waits)}
-        for wait in sorted(longest_waits.values()):
+        for wait in longest_waits(self._processes):
             print(f"at {wait.began - self._began:.1f} s: {wait}", file=self._timeline)
         disk = rules.disk(self._sizes or {}, samples)
         return {

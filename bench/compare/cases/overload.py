@@ -28,11 +28,16 @@ Without names: all of them. VELA_BIN names the broker's binary (default: the new
   fair      a quiet client's publish p99 beside one that floods with 1 MiB messages; fair-small: with 128 B; unfair, unfair-small: the
             same with --memory-fairness off. "disk alone" is the synced write of one such message without a broker.
 
+Healthy clients run beside the offenders, in their tenant and in another: see bench/README.md. None may be closed, or wait for over 1 s, plus
+two writes where those are slowed. Without fair shares or the limiter, their waits and refusals are only printed. Where a p99 is compared,
+they run in an additional first round, so that their large messages do not change it.
+
 The broker runs in a memory cgroup where this user may make one below that of this program, else under RLIMIT_DATA. All traffic is on loopback.
 """
 
 import concurrent.futures
 import contextlib
+import math
 import multiprocessing
 import os
 import pathlib
@@ -50,7 +55,12 @@ import tempfile
 import time
 
 from certificates import RSA, Authority
+from checks.healthy.clients import MOST_SECONDS, HealthyClients, create_namespaces, judge, longest_waits
+from checks.healthy.connections import Target
+from checks.healthy.process import ANY_REFUSAL
+from checks.raw_clients import At, Peer, Publisher, flood, push, unfinished
 from harness.broker import BrokerProcess
+from harness.polling import TimedOut, eventually
 from harness.programs import newest_build
 from rawpulsar import frames
 from tokens import SecretKey
@@ -67,6 +77,7 @@ from ..processes import Unable, allow_open_files, cpu_seconds
 # What a round of a flood writes, about. Some GiB more fill the cache behind a virtual disk, and then any write takes tens of milliseconds.
 FLOOD_BYTES = 2048 * MIB
 FLOOD_WARM_UP = 0.5
+SYNC_DELAY_MS = 500
 BINARY = os.environ.get("VELA_BIN") or str(newest_build() / "vela")
 USAGE = "pulsar_broker_publish_in_progress_buffer_memory_usage"
 THROTTLED = "pulsar_broker_publish_in_progress_buffer_memory_throttled"
@@ -92,95 +103,6 @@ class Group:
     def close(self):
         if self.group:
             self.group.remove()
-
-
-class At:
-    """Where a broker is."""
-
-    def __init__(self, host, port):
-        self.host, self.port = host, port
-
-
-class Peer:
-    """A raw connection with a producer; `out` is what it still has to send."""
-
-    def __init__(self, broker, topic, nonblocking=True, login=None):
-        self.socket = socket.create_connection((broker.host, broker.port), 30)
-        self.socket.settimeout(30)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.input, self.out, self.sent, self.receipts = bytearray(), [], 0, 0
-        credentials = {}
-        if login:
-            context, token = login
-            self.socket = context.wrap_socket(self.socket, server_hostname="localhost")
-            credentials = {"auth_method_name": "token", "auth_data": token.encode()}
-        self.socket.sendall(frames.command_frame("CONNECT", client_version="overload", protocol_version=21,
-                                                 **credentials))
-        self.expect("CONNECTED")
-        if topic:
-            self.socket.sendall(frames.command_frame("PRODUCER", topic=topic, producer_id=1, request_id=1))
-            self.expect("PRODUCER_SUCCESS")
-        self.socket.setblocking(not nonblocking)
-
-    def commands(self):
-        """The type numbers of the whole frames that have come."""
-        while len(self.input) >= 4:
-            (size,) = struct.unpack_from(">I", self.input)
-            if len(self.input) < 4 + size:
-                return
-            # BaseCommand begins with its type: tag 0x08 and one byte, for all that matter here.
-            number = self.input[9]
-            del self.input[: 4 + size]
-            yield number
-
-    def expect(self, name):
-        wanted = frames.wire.COMMANDS[name][0]
-        while True:
-            for number in self.commands():
-                if number == wanted:
-                    return
-                if number == frames.wire.COMMANDS["PING"][0]:
-                    self.socket.sendall(frames.command_frame("PONG"))
-            data = self.socket.recv(65536)
-            if not data:
-                raise ConnectionError(f"closed before {name}")
-            self.input += data
-
-
-class Publisher(Peer):
-    def __init__(self, broker, topic, entry):
-        super().__init__(broker, topic)
-        # What waits in this kernel is nothing that the broker could have limited.
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 256 * 1024)
-        self.entry, self.stopped = entry, False
-
-    def on_ready(self, events):
-        if events & selectors.EVENT_READ:
-            data = self.socket.recv(65536)
-            if not data:
-                raise ConnectionError("a publisher was closed")
-            self.input += data
-            for number in self.commands():
-                if number == frames.wire.COMMANDS["SEND_RECEIPT"][0]:
-                    self.receipts += 1
-                elif number == frames.wire.COMMANDS["PING"][0]:
-                    self.out.append(memoryview(frames.command_frame("PONG")))
-                elif number == frames.wire.COMMANDS["SEND_ERROR"][0]:
-                    raise ConnectionError("a SEND was refused")
-        if events & selectors.EVENT_WRITE:
-            if not self.out and not self.stopped:
-                command = frames.base_command("SEND", {"producer_id": 1, "sequence_id": self.sent})
-                head = struct.pack(">II", len(command) + len(self.entry) + 4, len(command)) + command
-                self.out = [memoryview(head), self.entry]
-                self.sent += 1
-            if self.out:
-                n = self.socket.sendmsg(self.out)
-                while n and self.out:
-                    step = min(n, len(self.out[0]))
-                    self.out[0] = self.out[0][step:]
-                    n -= step
-                    if not self.out[0]:
-                        self.out.pop(0)
 
 
 class Samples:
@@ -251,41 +173,30 @@ def start(directory, memory, *arguments, cores=0):
     return broker, group
 
 
-def unfinished(broker, count, sent, announced=5 * MIB):
-    """Connections that say CONNECT, announce a frame and send a part of it; written without waiting for the broker to read."""
-    hello = frames.command_frame("CONNECT", client_version="overload", protocol_version=21)
-    start = hello + struct.pack(">II", announced, 100) + bytes(sent)
-    peers = []
-    for _ in range(count):
-        peer = socket.create_connection((broker.host, broker.port), 30)
-        peer.setblocking(False)
-        peers.append([peer, memoryview(start)])
-    return peers
-
-
-def push(peers):
-    """Sends what the sockets take. Those that the broker has closed leave."""
-    left = []
-    for each in peers:
-        try:
-            if each[1]:
-                each[1] = each[1][each[0].send(each[1][: 256 * 1024]):]
-            elif each[0].recv(1) == b"":
-                raise ConnectionError
-        except BlockingIOError:
-            pass
-        except OSError:
-            each[0].close()
-            continue
-        left.append(each)
-    peers[:] = left
+@contextlib.contextmanager
+def healthy_clients(target, options, most_seconds=MOST_SECONDS):
+    """They run during the block. Their verdict goes into `options.checks`."""
+    create_namespaces(target, "public")
+    # The opening of a WebSocket is refused after a long wait.
+    expected = ANY_REFUSAL if most_seconds == math.inf else None
+    with HealthyClients(target, "public", (expected, expected)) as healthy:
+        eventually(healthy.is_prepared, "the healthy clients connect")
+        yield healthy
+        # It finds those that were closed since their last message.
+        eventually(healthy.tour(), "the healthy clients are served in the end")
+    if options.samples:
+        print(*(f"    {wait}" for wait in longest_waits([healthy])), sep="\n")
+    holds, evidence = judge([healthy], most_seconds)
+    options.checks[f"healthy clients are served: {evidence}"] = holds
 
 
 def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, count=64, size=MIB, others=2000):
     broker, group = start(
         directory, memory, "--buffer-memory", str(buffers), "--max-message-publish-buffer-size-in-mb", str(limit),
         "--in-progress-request-frame-memory-limit-enabled", mode, "--log-buffer-mb", "16",
-        "--fault-sync-delay-millis", "500", "--fault-sync-delay-seconds", str(seconds), *extra, *options.broker.split(),
+        "--fault-sync-delay-millis", str(SYNC_DELAY_MS), "--fault-sync-delay-seconds", str(seconds),
+        # A healthy client answers no PING while another one of its thread waits.
+        "--keep-alive-interval-seconds", "3600", *extra, *options.broker.split(),
     )
     facts = {"bound": group.kind()}
     selector = selectors.DefaultSelector()
@@ -294,44 +205,48 @@ def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, 
         publishers = [Publisher(broker, f"persistent://public/default/overload-{n % 8}", entry) for n in range(count)]
         samples = Samples(broker, group, options.samples)
         samples.take(force=True)
-        partial = unfinished(broker, others, 48 * 1024)
-        for peer in publishers:
-            selector.register(peer.socket, selectors.EVENT_READ | selectors.EVENT_WRITE, peer)
-        end = time.monotonic() + seconds
-        push_due = 0
-        limit_s = time.monotonic() + seconds + 60
-        while True:
-            now = time.monotonic()
-            if now >= end:
-                for peer in publishers:
-                    peer.stopped = True
-                if all(p.receipts == p.sent and not p.out for p in publishers) or now > limit_s:
-                    break
-            for key, events in selector.select(0.05):
-                peer = key.data
-                if events & selectors.EVENT_WRITE or events & selectors.EVENT_READ:
-                    try:
-                        peer.on_ready(events)
-                    except BlockingIOError:
-                        pass
-                # A publisher that has stopped still has to answer each PING.
-                wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if peer.out or not peer.stopped else 0)
-                if key.events != wanted:
-                    selector.modify(peer.socket, wanted, peer)
-            if now >= push_due and partial:
-                # A few at a time: this thread serves the publishers too.
-                push_due, some = now + 0.02, partial[:100]
-                del partial[:100]
-                push(some)
-                partial += some
-            samples.take()
-        facts["unfinished connections left"] = len(partial)
-        facts["sent"] = sum(p.sent for p in publishers)
-        facts["receipts"] = sum(p.receipts for p in publishers)
-        for peer in publishers:
-            peer.socket.close()
-        for peer, _ in partial:
-            peer.close()
+        is_fair = mode != "disabled" and "--memory-fairness" not in extra
+        # A receipt waits for the write that is under way, and for its own.
+        most = MOST_SECONDS + 2 * SYNC_DELAY_MS / 1000 if is_fair else math.inf
+        with healthy_clients(Target(broker.url, broker.admin), options, most):
+            partial = unfinished(broker, others, 48 * 1024)
+            for peer in publishers:
+                selector.register(peer.socket, selectors.EVENT_READ | selectors.EVENT_WRITE, peer)
+            end = time.monotonic() + seconds
+            push_due = 0
+            limit_s = time.monotonic() + seconds + 60
+            while True:
+                now = time.monotonic()
+                if now >= end:
+                    for peer in publishers:
+                        peer.stopped = True
+                    if all(p.receipts == p.sent and not p.out for p in publishers) or now > limit_s:
+                        break
+                for key, events in selector.select(0.05):
+                    peer = key.data
+                    if events & selectors.EVENT_WRITE or events & selectors.EVENT_READ:
+                        try:
+                            peer.on_ready(events)
+                        except BlockingIOError:
+                            pass
+                    # A publisher that has stopped still has to answer each PING.
+                    wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if peer.out or not peer.stopped else 0)
+                    if key.events != wanted:
+                        selector.modify(peer.socket, wanted, peer)
+                if now >= push_due and partial:
+                    # A few at a time: this thread serves the publishers too.
+                    push_due, some = now + 0.02, partial[:100]
+                    del partial[:100]
+                    push(some)
+                    partial += some
+                samples.take()
+            facts["unfinished connections left"] = len(partial)
+            facts["sent"] = sum(p.sent for p in publishers)
+            facts["receipts"] = sum(p.receipts for p in publishers)
+            for peer in publishers:
+                peer.socket.close()
+            for peer, _ in partial:
+                peer.close()
         for _ in range(50):
             samples.take(force=True)
             if samples.last(USAGE) == 0:
@@ -410,54 +325,62 @@ def abuse(directory, options, count, sent, rate):
     ready, stop, answers = multiprocessing.Event(), multiprocessing.Event(), multiprocessing.Queue()
     client = multiprocessing.Process(target=probe, args=(broker.host, broker.port, ready, stop, answers), daemon=True)
     window = options.seconds / (2 * options.rounds)
+
+    def one_round(when_in_place=lambda: None):
+        peers = unfinished(broker, count, sent)
+        # Everything that is sent at once has been sent; the connections themselves are not what is measured.
+        settled = time.monotonic() + 3
+        while time.monotonic() < settled:
+            push(peers)
+            samples.take()
+        attack, spent = time.monotonic(), cpu_seconds(broker.process.pid)
+        when_in_place()
+        at, debt = 0, 0.0
+        last = attack
+        while (now := time.monotonic()) - attack < window:
+            # Few at a time, one after the other.
+            debt, last = min(debt + (now - last) * rate * len(peers), 1000), now
+            while debt >= 1 and peers:
+                debt -= 1
+                at = (at + 1) % len(peers)
+                each = peers[at]
+                try:
+                    each[0].send(b"x")
+                except BlockingIOError:
+                    pass
+                except OSError:
+                    each[0].close()
+                    peers[at] = peers[-1]
+                    peers.pop()
+            if not rate:
+                push(peers)
+            samples.take()
+            time.sleep(0.002 if rate else 0.1)
+        share = (cpu_seconds(broker.process.pid) - spent) / (now - attack)
+        for peer, _ in peers:
+            peer.close()
+        time.sleep(2)
+        return attack, now, f"attackers left {len(peers)}; broker {share * 100:.0f} % of its core"
+
     try:
         apart(broker)
         samples = Samples(broker, group, options.samples)
         samples.take(force=True)
+        with healthy_clients(Target(broker.url, broker.admin), options) as healthy:
+            one_round(healthy.tour)
         client.start()
         ready.wait(30)
         options.stack.enter_context(idle_load())
         time.sleep(2)
-        windows, left, cpu = [], [], []
+        windows, notes = [], []
         for _ in range(options.rounds):
             before = time.monotonic()
             while time.monotonic() - before < window:
                 samples.take()
                 time.sleep(0.1)
-            peers = unfinished(broker, count, sent)
-            # Everything that is sent at once has been sent; the connections themselves are not what is measured.
-            settled = time.monotonic() + 3
-            while time.monotonic() < settled:
-                push(peers)
-                samples.take()
-            attack, spent = time.monotonic(), cpu_seconds(broker.process.pid)
-            at, debt = 0, 0.0
-            last = attack
-            while (now := time.monotonic()) - attack < window:
-                # Few at a time, one after the other.
-                debt, last = min(debt + (now - last) * rate * len(peers), 1000), now
-                while debt >= 1 and peers:
-                    debt -= 1
-                    at = (at + 1) % len(peers)
-                    each = peers[at]
-                    try:
-                        each[0].send(b"x")
-                    except BlockingIOError:
-                        pass
-                    except OSError:
-                        each[0].close()
-                        peers[at] = peers[-1]
-                        peers.pop()
-                if not rate:
-                    push(peers)
-                samples.take()
-                time.sleep(0.002 if rate else 0.1)
-            windows.append((before, before + window, attack, now))
-            cpu.append((cpu_seconds(broker.process.pid) - spent) / (now - attack))
-            left.append(len(peers))
-            for peer, _ in peers:
-                peer.close()
-            time.sleep(2)
+            began, ended, note = one_round()
+            windows.append((before, before + window, began, ended))
+            notes.append(note)
         stop.set()
         taken = answers.get(timeout=60)
         client.join(10)
@@ -466,7 +389,6 @@ def abuse(directory, options, count, sent, rate):
             if samples.last(USAGE) == 0:
                 break
             time.sleep(0.2)
-        notes = [f"attackers left {left[n]}; broker {cpu[n] * 100:.0f} % of its core" for n in range(len(windows))]
         by_turns(facts, windows, taken, notes)
         facts["alive"] = broker.running
         facts["retained, most, MiB"] = samples.most(USAGE) / MIB
@@ -521,39 +443,48 @@ def strangers(directory, options, count, handshakes):
     client = multiprocessing.Process(target=probe, args=(secure.host, secure.port, ready, stop, answers, login),
                                      daemon=True)
     window = options.seconds / (2 * options.rounds)
+    windows, notes, logins, newcomers = [], [], [], concurrent.futures.ThreadPoolExecutor(20)
+
+    def sign_in_at_times(n):
+        if n % 500 == 499:
+            logins.append(newcomers.submit(sign_in, secure, login))
+
+    def one_round(progress):
+        began, spent, peers = time.monotonic(), cpu_seconds(broker.process.pid), []
+        for n in range(count):
+            peers.append(socket.create_connection((target.host, target.port), 30, (f"127.0.0.{2 + n % 16}", 0)))
+            peers[-1].sendall(sent)
+            progress(n)
+            samples.take()
+            time.sleep(max(0, began + window * n / count - time.monotonic()))
+        took = time.monotonic() - began
+        spent = cpu_seconds(broker.process.pid) - spent
+        concurrent.futures.wait(logins)
+        for peer in peers:
+            peer.close()
+        # Queued handshakes go on until their time is over, which must not fall into the next quiet window.
+        for _ in range(15):
+            time.sleep(1)
+            if not broker.metric("vela_unauthenticated_connections"):
+                break
+        return began, began + took, f"{count / took:.0f} connections/s; broker {spent / took:.0%} of its core"
+
     try:
         apart(broker)
         samples = Samples(broker, group, options.samples)
+        with healthy_clients(Target(broker.url_tls, broker.admin_tls, token=login[1], authority=authority.pem), options) as healthy:
+            one_round(lambda n: n == count // 2 and healthy.tour())
         client.start()
         ready.wait(30)
         # The honest client is not to wait for this process, nor its first window to have the broker's start in it.
         options.stack.enter_context(idle_load())
         time.sleep(3)
-        windows, notes, logins = [], [], []
-        newcomers = concurrent.futures.ThreadPoolExecutor(20)
         for _ in range(options.rounds):
             before = time.monotonic()
             time.sleep(window)
-            began, spent, peers = time.monotonic(), cpu_seconds(broker.process.pid), []
-            for n in range(count):
-                peers.append(socket.create_connection((target.host, target.port), 30, (f"127.0.0.{2 + n % 16}", 0)))
-                peers[-1].sendall(sent)
-                if n % 500 == 499:
-                    logins.append(newcomers.submit(sign_in, secure, login))
-                samples.take()
-                time.sleep(max(0, began + window * n / count - time.monotonic()))
-            took = time.monotonic() - began
-            windows.append((before, began, began, began + took))
-            spent = cpu_seconds(broker.process.pid) - spent
-            notes.append(f"{count / took:.0f} connections/s; broker {spent / took:.0%} of its core")
-            concurrent.futures.wait(logins)
-            for peer in peers:
-                peer.close()
-            # Queued handshakes go on until their time is over, which must not fall into the next quiet window.
-            for _ in range(15):
-                time.sleep(1)
-                if not broker.metric("vela_unauthenticated_connections"):
-                    break
+            began, ended, note = one_round(sign_in_at_times)
+            windows.append((before, began, began, ended))
+            notes.append(note)
         stop.set()
         samples.take(force=True)
         facts = {"buffer budget, MiB": budget, "connections of a round": count}
@@ -578,31 +509,6 @@ def strangers(directory, options, count, handshakes):
         group.close()
 
 
-def flood(host, port, entry, count, go, end):
-    """A client without a window: whole blocks of `count` SENDs, as fast as the socket takes them, receipts thrown away."""
-    block = memoryview(frames.send_frame(entry, producer_id=1, sequence_id=1) * count)
-    while not end.is_set():
-        go.wait(1)
-        if not go.is_set():
-            continue
-        peer = Peer(At(host, port), "persistent://public/default/flood")
-        left = memoryview(b"")
-        with selectors.DefaultSelector() as selector:
-            selector.register(peer.socket, selectors.EVENT_READ | selectors.EVENT_WRITE)
-            while go.is_set():
-                for _, events in selector.select(0.1):
-                    if events & selectors.EVENT_READ and not peer.socket.recv(1 << 20):
-                        raise ConnectionError("the flooding client was closed")
-                    if events & selectors.EVENT_WRITE:
-                        left = left or block
-                        try:
-                            # Little at a time: the kernel lets nobody else run on this core while it copies, the quiet client neither.
-                            left = left[peer.socket.send(left[: 256 << 10]):]
-                        except BlockingIOError:
-                            pass
-        peer.socket.close()
-
-
 def fair(directory, options, size, count, fairness):
     """A quiet client beside one that floods, by turns without and with it."""
     broker, group = start(directory, 0, "--memory-fairness", fairness, *options.broker.split(), cores=1)
@@ -611,10 +517,32 @@ def fair(directory, options, size, count, fairness):
     answers = multiprocessing.Queue()
     entry = frames.entry_bytes(bytes(size), checksum="none")
     client = multiprocessing.Process(target=probe, args=(broker.host, broker.port, ready, stop, answers), daemon=True)
-    noisy = multiprocessing.Process(target=flood, args=(broker.host, broker.port, entry, count, go, end), daemon=True)
+    # Only the second gets the idle priority.
+    first, noisy = (multiprocessing.Process(target=flood, args=(broker.host, broker.port, entry, count, go, end), daemon=True) for _ in range(2))
     window = options.seconds / (2 * options.rounds)
+
+    def one_round(when_in_place=lambda: None):
+        earlier = broker.metric("vela_bytes_in_total")
+        go.set()
+        time.sleep(FLOOD_WARM_UP)
+        began, published = time.monotonic(), broker.metric("vela_bytes_in_total")
+        rate = max(published - earlier, 1) / FLOOD_WARM_UP
+        when_in_place()
+        time.sleep(min(window, max(FLOOD_BYTES / rate - FLOOD_WARM_UP, FLOOD_WARM_UP)))
+        done = time.monotonic()
+        rate = (broker.metric("vela_bytes_in_total") - published) / (done - began) / MIB
+        go.clear()
+        time.sleep(2)
+        return began, done, rate
+
     try:
         apart(broker)
+        first.start()
+        with healthy_clients(Target(broker.url, broker.admin), options, MOST_SECONDS if fairness == "on" else math.inf) as healthy:
+            one_round(healthy.tour)
+        end.set()
+        first.join()
+        end.clear()
         client.start()
         options.stack.enter_context(idle_load())
         noisy.start()
@@ -624,17 +552,9 @@ def fair(directory, options, size, count, fairness):
         for _ in range(options.rounds):
             before = time.monotonic()
             time.sleep(window)
-            earlier = broker.metric("vela_bytes_in_total")
-            go.set()
-            time.sleep(FLOOD_WARM_UP)
-            began, published = time.monotonic(), broker.metric("vela_bytes_in_total")
-            rate = max(published - earlier, 1) / FLOOD_WARM_UP
-            time.sleep(min(window, max(FLOOD_BYTES / rate - FLOOD_WARM_UP, FLOOD_WARM_UP)))
-            done = time.monotonic()
-            rates.append((broker.metric("vela_bytes_in_total") - published) / (done - began) / MIB)
+            began, done, rate = one_round()
             windows.append((before, before + window, began, done))
-            go.clear()
-            time.sleep(2)
+            rates.append(rate)
         end.set()
         stop.set()
         taken = answers.get(timeout=60)
@@ -646,7 +566,7 @@ def fair(directory, options, size, count, fairness):
             checks["quiet p99 within 2x"] = facts["p99 with it, ms"] <= 2 * facts["p99 without, ms"]
         return facts, checks
     finally:
-        for process in (client, noisy):
+        for process in (client, first, noisy):
             if process.is_alive():
                 process.terminate()
                 process.join()
@@ -709,7 +629,7 @@ def main(arguments):
     parser.add_argument("--seconds", type=int, default=60, help="how long each lasts")
     parser.add_argument("--rounds", type=int, default=3, help="silent, trickle: how often unloaded and attacked by turns")
     parser.add_argument("--broker", default="", help="silent, trickle: further options of the broker, in one word")
-    parser.add_argument("--samples", action="store_true", help="print every sample")
+    parser.add_argument("--samples", action="store_true", help="print every sample, and the longest wait of each healthy client")
     options = parser.parse_args(arguments)
     allow_open_files()
     # The clients are forks of this process, and SIGTERM ends them.
@@ -726,8 +646,9 @@ def main(arguments):
         print(f"== {name}", flush=True)
         try:
             with contextlib.ExitStack() as options.stack:
+                options.checks = {}
                 facts, checks = scenarios[name](directory, options)
-        except (OSError, RuntimeError, Unable) as error:
+        except (OSError, RuntimeError, TimedOut, Unable) as error:
             print(f"    it broke off: {error}")
             log = directory / "log"
             print("\n".join("    | " + line for line in log.read_text().splitlines()[-15:]) if log.exists() else "")
@@ -738,7 +659,7 @@ def main(arguments):
                 shutil.rmtree(directory, ignore_errors=True)
         for fact, value in facts.items():
             print(f"    {fact:36} {value:.1f}" if isinstance(value, float) else f"    {fact:36} {value}")
-        for check, good in checks.items():
+        for check, good in (checks | options.checks).items():
             print(f"    {'pass' if good else 'FAIL'}  {check}")
             failed |= not good
     return int(failed)

@@ -60,11 +60,11 @@ def payload_of(delivery: Mapping[str, Any]) -> bytes:
 
 
 class WebSocket:
-    """`url` is that of the web port followed by the path."""
+    """`url` is that of the web port followed by the path. `source` is the client's own address."""
 
-    def __init__(self, url: str, headers: Mapping[str, str] | None = None, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, url: str, headers: Mapping[str, str] | None = None, tls: ssl.SSLContext | None = None, source: str = "") -> None:
         parts, key = urlparse(url), encoded(os.urandom(16))
-        self.socket = socket.create_connection((parts.hostname, parts.port), LIMIT_SECONDS)
+        self.socket = socket.create_connection((parts.hostname, parts.port), LIMIT_SECONDS, (source, 0) if source else None)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_hostname="localhost")
