@@ -86,9 +86,8 @@ impl ErrorRules {
         let closes = is("Pulsar-Java") || is("Pulsar-Go") || is("Pulsar Go");
         let is_call =
             (command.error.as_ref()).is_some_and(|it| self.calls.contains(&it.request_id));
-        let is_replicator = is("Vela-replicator")
-            || (command.send_error.as_ref())
-                .is_some_and(|it| self.replicators.contains(&it.producer_id));
+        let send = command.send_error.as_ref();
+        let is_copy = send.is_some_and(|it| self.replicators.contains(&it.producer_id));
         let passes = PASSING.iter().any(|it| text.to_lowercase().contains(it));
         match code {
             ServerError::ServiceNotReady
@@ -98,9 +97,14 @@ impl ErrorRules {
             {
                 Err("would close its connection")
             }
+            ServerError::ServiceNotReady if is_copy && !text.contains("before it was open") => {
+                Err("may skip its entry")
+            }
             ServerError::ServiceNotReady => Ok(()),
+            // The application must end its transactions, whose commits would wait for a resend.
+            ServerError::NotAllowedError if text.contains("end transactions sooner") => Ok(()),
             ServerError::MetadataError if is_lookup && closes => Ok(()),
-            ServerError::PersistenceError if is_replicator => Ok(()),
+            ServerError::PersistenceError if is_copy || is("Vela-replicator") => Ok(()),
             _ if passes => Err("may give up although the cause passes"),
             _ if DISPUTED.contains(&code) && !is_call => {
                 Err("gets a code that some clients retry and others do not")

@@ -56,8 +56,15 @@ const LAYERS: [&str; 16] = [
     "peers",
     "engine",
 ];
-const NAMES: [&str; 7] = [
-    "client", "cost", "discards", "keys", "meter", "murmur", "time",
+const NAMES: [&str; 8] = [
+    "client",
+    "cost",
+    "discards",
+    "error_code",
+    "keys",
+    "meter",
+    "murmur",
+    "time",
 ];
 
 /// The layers of `http`. A module may import only from its own and earlier layers, and the state in

@@ -46,14 +46,10 @@ impl Actor {
             }
             Type::SendError => {
                 let error = command.send_error.as_ref().unwrap();
-                if error.error == ServerError::ServiceNotReady as i32 {
+                assert_eq!(error.error(), ServerError::ServiceNotReady, "{error:?}");
+                if error.message.contains("closed before it was open") {
                     return self.cancelled(shared, error.producer_id, error.sequence_id);
                 }
-                assert_eq!(
-                    error.error,
-                    ServerError::ServiceNotReady as i32,
-                    "{error:?}"
-                );
                 let id = error.producer_id;
                 let known = self.producers.contains_key(&id)
                     || self.old_producers.iter().any(|(old, _)| *old == id);
@@ -149,7 +145,7 @@ impl Actor {
         let closed = self.old_producers.iter().find(|(id, _)| *id == producer_id);
         assert!(
             closed.is_some_and(|(_, producer)| !producer.confirmed),
-            "ServiceNotReady for producer {producer_id}, which was not closed before it was open"
+            "producer {producer_id} was not closed before it was open"
         );
         let (_, number) = self.answered(producer_id, sequence_id, true);
         shared.published.sent[number as usize].refused = true;

@@ -148,7 +148,7 @@ fn a_reader_whose_subscription_is_deleted_while_it_starts_is_answered() {
     reads.start_message_rollback_duration_sec = Some(20);
     client.send_subscribe(&mut world, reads);
     delete_during_search(&mut world, &topic);
-    client.error(&mut world, 71);
+    client.expect_error(&mut world, 71, ServerError::ServiceNotReady);
 }
 
 /// A checkpoint completes while acknowledgments are being written. The segments that they release stay until they are

@@ -267,6 +267,18 @@ fn every_entry_is_stored_once_across_reconnects_unloads_restarts_and_crashes() {
     }
 }
 
+/// After any other code, Vela's replicator would skip a marker that the disk has lost.
+#[test]
+fn an_entry_on_a_broken_disk_gets_the_replicators_error() {
+    let mut source = Source::new(crate::dedup::config(), true);
+    source.publish(message("p", 0, &["1:0"]), "kept");
+    let (_, shard) = source.world.home(&source.topic);
+    source.world.break_disk(shard);
+    source.send(message("p", 1, &["1:1"]), "lost");
+    let error = source.client.send_error(&mut source.world);
+    assert_eq!(error.error(), ServerError::PersistenceError);
+}
+
 #[test]
 fn a_refused_entry_is_not_overtaken() {
     for by_position in [true, false] {

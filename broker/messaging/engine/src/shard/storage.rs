@@ -337,9 +337,13 @@ impl Shard {
                 run,
                 ..
             } => {
+                let target = self.topics.find_mut(topic);
+                let error = match target.is_some_and(|it| it.is_replicator(producer)) {
+                    true => error_code::OF_REPLICATOR,
+                    false => error_code::TEMPORARY,
+                };
                 for receipt in &run {
-                    cx.engine
-                        .refuse_send(receipt.send, (error_code::TEMPORARY, BROKEN));
+                    cx.engine.refuse_send(receipt.send, (error, BROKEN));
                 }
                 self.with_topic(cx, topic, |topic, cx| {
                     topic.sends_answered(cx, producer, run.len())

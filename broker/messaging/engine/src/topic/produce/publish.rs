@@ -278,6 +278,11 @@ impl Topic {
         });
     }
 
+    /// Returns whether a producer is open and is another cluster's replicator.
+    pub(crate) fn is_replicator(&self, key: ProducerKey) -> bool {
+        (self.producers.find(key)).is_some_and(|it| it.open.replicator.is_some())
+    }
+
     /// Rejects a SEND. The error is sent in order with the pending receipts, unless the log is
     /// currently unable to commit.
     fn refuse_send(

@@ -267,8 +267,11 @@ fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: TimeS
             if topic.subs.find(request.sub).is_none() =>
         {
             let text = "The subscription was deleted during the search for its position";
-            let refusal = (error_code::NO_CONSUMER, text);
-            fail_search(topic, cx, &then, request, refusal);
+            let error = match then {
+                TimeSearchPurpose::Seek(_) => error_code::NO_CONSUMER,
+                _ => error_code::TEMPORARY,
+            };
+            fail_search(topic, cx, &then, request, (error, text));
         }
         TimeSearchPurpose::Seek(request) => {
             cursor::finish_seek(topic, cx, request.sub, to, &[]);

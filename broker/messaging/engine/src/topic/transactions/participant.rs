@@ -47,6 +47,7 @@ pub(super) const FOREIGN: StaticServerError = (
     ServerError::NotAllowedError,
     "the transaction belongs to another role",
 );
+/// Not a temporary error: a resend would hold up the commits that free this memory.
 const NO_MEMORY: StaticServerError = (
     ServerError::NotAllowedError,
     "the broker is short of memory for transactions (memoryLimit): end transactions sooner",
