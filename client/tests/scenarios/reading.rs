@@ -196,6 +196,26 @@ fn a_reader_of_one_partition_takes_an_id_without_a_partition() {
 
 #[test]
 #[ignore = "needs a broker"]
+fn a_reader_refuses_an_id_as_the_start_of_other_partitions() {
+    run(async |broker| {
+        let (client, topic) = (broker.client().await, topic("start"));
+        broker.create_partitions(&topic, 2);
+        let own = format!("{topic}-partition-1");
+        let ids = publish(&plain_producer(&client, &own).await, &numbers(3)).await;
+        for name in [topic.clone(), format!("{topic}-partition-0")] {
+            let reader = client.reader(&name).start(StartPosition::after(ids[1]));
+            let Err(vela_client::Error::Config { setting, .. }) = reader.build().await else {
+                panic!("{name} is not refused");
+            };
+            assert_eq!(setting, "start position");
+        }
+        let reader = client.reader(&own).start(StartPosition::after(ids[1]));
+        assert_eq!(read(&mut reader.build().await.unwrap(), 1).await, ["2"]);
+    });
+}
+
+#[test]
+#[ignore = "needs a broker"]
 fn a_seek_back_leaves_the_end_of_a_terminated_topic() {
     run(async |broker| {
         let client = broker.client().await;
