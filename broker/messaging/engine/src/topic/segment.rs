@@ -26,6 +26,7 @@ use crate::metadata::footprint;
 use crate::metadata::scalable::{self, ScalableSubscriptionRecord};
 use crate::name::TopicName;
 use crate::subscription::roles;
+use crate::subscription::selection::finished_consumer;
 use crate::time::Now;
 use crate::timers::TopicTimerAction;
 use crate::{cost, key_writes};
@@ -323,7 +324,11 @@ fn acknowledging(topic: &Topic, now: Now) -> Vec<(String, bool)> {
         let mut consumers = sub.consumers.iter().map(|(_, it)| it);
         let consumer = consumers.find(|it| it.acked.last_wall_ms(now) > 0)?;
         let is_old = consumer.sent.last_wall_ms(now) + BEHIND_MS <= now.wall_ms;
-        let is_behind = sub.mark_delete(&topic.state) < sub.read && (is_old || topic.terminated);
+        // The messages that a consumer's selector has left out stay unacknowledged until it gets
+        // a later one, but the application is not working on them.
+        let is_behind = sub.mark_delete(&topic.state) < sub.read
+            && (is_old || topic.terminated)
+            && finished_consumer(sub, &topic.state).is_none();
         Some((sub.name.clone(), is_behind))
     });
     each.collect()

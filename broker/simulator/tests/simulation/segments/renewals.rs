@@ -2,10 +2,12 @@
 //! members resubscribe.
 
 use vela_engine::scalable::{LayoutChange, ScalableTopic};
+use vela_proto::CommandSubscribe;
 use vela_simulator::World;
 use vela_simulator::client::{ScriptedClient, say};
 
 use super::{MARK, PARENT, RECORD, TOPIC, assigned, unloading_world};
+use crate::selectors::{entry, selecting};
 
 /// Returns the metadata of a scalable topic after splitting `segments`. It has one bucket, so
 /// members never share a segment.
@@ -79,14 +81,25 @@ fn a_slow_group_keeps_its_sealed_segment_unless_it_may_have_lost_an_acknowledgme
 #[test]
 fn a_group_that_is_behind_on_another_segment_has_ten_minutes_to_reach_a_sealed_one() {
     const HIGH: &str = "segment://public/default/t/8000-ffff-2";
-    for is_behind in [false, true] {
+    // The consumer selects two messages. A third one is an entry, or the rest of a batch.
+    let logs = [&[0..1, 1..2][..], &[0..1, 1..2, 2..3], &[0..1, 1..3]];
+    for (log, is_behind) in logs.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let world = &mut unloading_world();
+        world.configure(|it| it.selectors_enabled = log.iter().any(|it| it.end > 2));
         world.apply_metadata(RECORD, record_after_splits(&[0, 1]));
         world.apply_metadata(MARK, "");
         let mut consumer = ScriptedClient::producing(world, 1, HIGH);
-        consumer.subscribe(world, HIGH, "s", false, 1);
-        consumer.publish_many(world, 0..2, "m");
-        let got = consumer.receive(world, 1, 2);
+        for (metadata, payload) in log.iter().cloned().map(entry) {
+            consumer.send_metadata(world, metadata, &payload);
+            consumer.receipt(world);
+        }
+        let subscribe = CommandSubscribe {
+            metadata: selecting("n < 2"),
+            ..say::subscribe(HIGH, "s", false, 1, 100)
+        };
+        consumer.subscribe_with(world, subscribe);
+        let got = consumer.receive(world, 1, 100);
+        assert_eq!(got.len(), 2);
         let last = &got[usize::from(!is_behind)];
         consumer.say(world, &say::ack(1, vec![last.id()], true, None));
         let mut member = ScriptedClient::connect(world, 0);
