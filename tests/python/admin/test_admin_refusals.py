@@ -274,6 +274,21 @@ def test_a_refused_subscription_creates_no_topic(make_broker, kind):
         assert [web.admin("GET", f"{domain}/public/default{route}") for route in ("", "/partitioned")] == [[], []], domain
 
 
+@pytest.mark.parametrize(("kind", "suffix"), [("partitioned", "-partition-0"), ("non-partitioned", "")])
+def test_a_subscription_that_creates_its_topic_accepts_any_id_and_gets_all_messages(make_broker, kind, suffix):
+    broker = make_broker(arguments=[f"--allow-auto-topic-creation-type={kind}"]).start()
+    web, topic = WebPort(broker), "persistent://public/default/t"
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        web.admin("PUT", f"{topic}/subscription/s")
+        foreign = message_ids(publish_raw(raw, topic + suffix, 5))[2]
+        ids = [foreign, foreign | {"batchIndex": 1}, {"ledgerId": 7, "entryId": 5}, {"ledgerId": 2**62, "entryId": 5}]
+        for number, at in enumerate(ids):
+            web.admin("PUT", f"{topic}{number}/subscription/s", at)
+            publish_raw(raw, f"{topic}{number}{suffix}", 10, producer_id=number)
+            assert web.subscription(f"{topic}{number}{suffix}")["msgBacklog"] == 10, at
+
+
 def test_an_expiry_succeeds_where_there_is_nothing_to_expire(broker, raw, topic):
     web = WebPort(broker)
     make_partitions(broker, topic, 3)

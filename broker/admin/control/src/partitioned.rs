@@ -74,27 +74,36 @@ pub async fn partitions_on_first_use(
     name: &TopicName,
     when_full: AdminRejectionReason,
 ) -> Result<Option<StoredPartitionedTopic>> {
-    let creation = auto_creation(control, name).await?;
-    if !creation.allowed || creation.partitions == 0 || !may_be_partitioned(name) {
+    let Some(count) = partitions_to_create(control, name).await? else {
         return Ok(None);
-    }
+    };
     let _turn = ScopedMetadataLock::take(control, AdminOperationScope::topic(name)).await?;
     if let TopicNameKind::Absent = names::resolve(control, name).await? {
         // The namespace may have been deleted while this request waited for the metadata lock.
         if control.store.namespace(name.namespace()).await?.is_none() {
             return Err(error::missing(name.as_str()));
         }
-        if is_full(control, name, creation.partitions).await? {
+        if is_full(control, name, count).await? {
             return Err(when_full.with(TOO_MANY));
         }
         let topic = PartitionedTopic {
-            count: creation.partitions,
+            count,
             ..PartitionedTopic::default()
         };
         // If a binary protocol client created the topic first, that topic is returned.
         names::define(control, name, TopicCreationSpec::Partitioned(topic.write())).await?;
     }
     control.store.partitions(name).await
+}
+
+/// Returns the number of partitions that a missing topic gets on its first use, if it gets any.
+pub(crate) async fn partitions_to_create(
+    control: &ControlPlane,
+    name: &TopicName,
+) -> Result<Option<u32>> {
+    let creation = auto_creation(control, name).await?;
+    let is_partitioned = creation.allowed && creation.partitions > 0 && may_be_partitioned(name);
+    Ok(is_partitioned.then_some(creation.partitions))
 }
 
 /// Creates a partitioned topic. Unless `is_local` is set, also creates the topic on the clusters to

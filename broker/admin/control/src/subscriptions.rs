@@ -5,7 +5,7 @@ use crate::changes::MultiTopicChange;
 use crate::cores::CpuCoreAdminRequestSender;
 use crate::intents::{AdminOperationResult, MultiStepAdminOperation, ScopedMetadataLock};
 use crate::namespaces::auto_creation;
-use crate::partitioned::partitions_on_first_use;
+use crate::partitioned::{partitions_on_first_use, partitions_to_create};
 use crate::topic_list::PagedTopicIterator;
 use crate::{AdminRejectionReason, ControlPlane, Result, error, scalable};
 use serde::{Deserialize, Serialize};
@@ -50,15 +50,7 @@ impl NewSubscription {
     /// Creates the subscription, and also its topic if auto-creation is allowed.
     pub async fn create(self, control: &ControlPlane) -> Result<()> {
         let (store, topic) = (&control.store, &self.topic);
-        // The partitions would refuse this only after their topic has been created.
-        if let Some(text) = vela_engine::subscription_refusal(&self.name, &self.properties) {
-            return self.outcome(vec![(topic, AdminResponse::NotAllowed(text))]);
-        }
-        if store.partitions(topic).await?.is_some()
-            || partitions_on_first_use(control, topic, AdminRejectionReason::Precondition)
-                .await?
-                .is_some()
-        {
+        if store.partitions(topic).await?.is_some() || self.create_partitions(control).await? {
             let turn = ScopedMetadataLock::of_topic(control, topic).await?;
             let names = store.partition_names(topic).await?;
             let answers = self.on_partitions(control).check(&names).await?;
@@ -73,6 +65,22 @@ impl NewSubscription {
             replicate(&control.cores, std::slice::from_ref(topic), &self.name).await?;
         }
         self.outcome(vec![(topic, answer)])
+    }
+
+    /// Creates the topic with partitions if its first use calls for that. Returns whether it has
+    /// partitions.
+    async fn create_partitions(&self, control: &ControlPlane) -> Result<bool> {
+        let topic = &self.topic;
+        if partitions_to_create(control, topic).await?.is_none() {
+            return Ok(false);
+        }
+        // Partitions can be asked only once their topic exists, so ask as for a topic without them.
+        // A conflict may mean that the topic has just been created, and is left to the creation.
+        let change = MultiTopicChange::new(control, self.request(true))
+            .passing_over(|it| matches!(it, AdminResponse::Exists | AdminResponse::Conflict(_)));
+        change.check(std::slice::from_ref(topic)).await?;
+        let created = partitions_on_first_use(control, topic, AdminRejectionReason::Precondition);
+        Ok(created.await?.is_some())
     }
 
     /// Creates the subscription on all partitions. If a partition rejects the request, that error

@@ -94,7 +94,7 @@ pub use self::setup::EngineConfig;
 use self::shard::PolicyChangeScope;
 pub use self::subscription::consumers::ConsumerPermitStats;
 pub use self::time::Now;
-pub use self::topic::replication::cursors::creation_refusal as subscription_refusal;
+pub use self::topic::RUNS_MAX as REPLICATED_RANGES_MAX;
 pub use vela_base::rates::RateLimiterProvider;
 use vela_log::block::Block;
 use vela_log::sorted::BackgroundIoResult;

@@ -22,8 +22,9 @@ const WINDOW_ENTRIES: usize = 131_072;
 /// sequence id.
 const WINDOW_SEARCHED: usize = 1_000;
 /// Maximum number of ledgers with in-flight entries for a Vela target. The target recognizes resent
-/// entries of only its last 16 ledgers, and the stored cursor may lag behind the receipts.
+/// entries of only its last ledgers, and the stored cursor may lag a window behind the receipts.
 const WINDOW_LEDGERS: usize = 8;
+const _: () = assert!(2 * WINDOW_LEDGERS <= vela_engine::REPLICATED_RANGES_MAX);
 /// Number of entries that a topic may have in flight even if the memory pool for tracking them is
 /// exhausted.
 const WINDOW_MIN: usize = 16;

@@ -191,6 +191,17 @@ fn new_topics_are_refused_in_time_in_both_domains() {
 }
 
 #[test]
+fn a_subscription_that_does_not_fit_creates_no_topic() {
+    let (mut world, topic) = (world(), format!("{GREEDY}-new"));
+    let large = vec![("key".into(), "x".repeat(LIMIT as usize))];
+    let answer = world.ask(&topic, subscription("s", create(large)));
+    assert!(matches!(answer, Some(AdminResponse::Crowded(_))));
+    let answer = world.ask(&topic, TopicRequest::Clients);
+    assert!(matches!(answer, Some(AdminResponse::NoTopic)));
+    world.expect_done(&topic, subscription("s", create(Vec::new())));
+}
+
+#[test]
 fn stored_state_leaves_room_for_its_copy_and_is_charged_again_after_a_crash() {
     let mut world = world();
     let grow = |n: u64| subscription(&n.to_string(), create(vec![(long(n), long(n))]));

@@ -64,26 +64,28 @@ fn creation_refusal(
     name: &TopicName,
     request: &TopicRequest,
 ) -> Option<AdminResponse> {
+    let mut subscription = MemoryUsageByKind::default();
     if let TopicRequest::Subscription { name, request } = request.subject()
         && let SubscriptionRequest::Create { properties, .. } = request
-        && let Some(text) = cursors::creation_refusal(name, properties)
     {
-        return Some(AdminResponse::NotAllowed(text));
+        if let Some(text) = cursors::creation_refusal(name, properties) {
+            return Some(AdminResponse::NotAllowed(text));
+        }
+        subscription = MemoryUsageByKind::subscription(name, properties);
     }
     match cx.common.namespaces.is_full(cx.engine, name, 1) {
         true => Some(AdminResponse::Conflict(TOO_MANY.into())),
-        false => memory_refusal(cx, name, &[]),
+        false => memory_refusal(cx, name, subscription),
     }
 }
 
-/// Returns the error response if there is no memory for a new topic.
+/// Returns the error response if there is no memory for a new topic with its `contents`.
 fn memory_refusal(
     cx: &ShardContext<'_>,
     name: &TopicName,
-    properties: &[(String, String)],
+    contents: MemoryUsageByKind,
 ) -> Option<AdminResponse> {
-    let size =
-        MemoryUsageByKind::topic(name) + MemoryUsageByKind::properties(cost::pairs(properties));
+    let size = MemoryUsageByKind::topic(name) + contents;
     let cause = size.admit(&cx.engine.account, name).err()?;
     Some(AdminResponse::Crowded(cause.to_string()))
 }
@@ -146,7 +148,8 @@ impl Shard {
             // The partitions or segments of a topic were admitted together, and their creation must not stop halfway.
             let is_admitted =
                 (name.partition() >= 0 || name.segment().is_some()) && properties.is_empty();
-            if !is_admitted && let Some(refusal) = memory_refusal(cx, name, properties) {
+            let contents = MemoryUsageByKind::properties(cost::pairs(properties));
+            if !is_admitted && let Some(refusal) = memory_refusal(cx, name, contents) {
                 return cx.engine.answer(responder, refusal);
             }
             let key = self.create_topic(cx, name);

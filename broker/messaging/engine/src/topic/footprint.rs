@@ -36,7 +36,7 @@ impl MemoryUsageByKind {
         Self([cost::TOPIC + name, name, 0])
     }
 
-    pub(super) fn subscription(name: &str, properties: &[(String, String)]) -> Self {
+    pub(crate) fn subscription(name: &str, properties: &[(String, String)]) -> Self {
         let name = name.len() as u64;
         Self([cost::SUBSCRIPTION + name, name + cost::pairs(properties), 0])
     }

@@ -40,6 +40,7 @@ use self::policies::TopicLimits;
 use self::produce::access::{self, ProducerAccessState};
 use self::produce::closing::{self, ProducerCloseReason};
 use self::produce::inactive::InactiveProducers;
+pub use self::produce::marks::RUNS_MAX;
 use self::produce::rate::{self, TopicRate};
 use self::produce::{Producer, dedup, terminate};
 use self::reads::{PendingReadRequest, TrailingMarkerEntryRange};

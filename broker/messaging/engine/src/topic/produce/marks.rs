@@ -26,7 +26,7 @@ use crate::topic::{Topic, TopicContext};
 /// Maximum number of entry ranges in a topic's record of the entries replicated from one source
 /// cluster. Beyond this the oldest range is dropped, and entries before the remaining ranges are
 /// stored again if they are resent.
-const RUNS_MAX: usize = 16;
+pub const RUNS_MAX: usize = 16;
 const RUN_BYTES: usize = 32;
 /// The memory charged for the topic property that records the entries stored from one source
 /// cluster, in bytes.

@@ -106,7 +106,7 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
 }
 
 /// Returns an error text if a new subscription would pass for a replicator.
-pub fn creation_refusal(name: &str, properties: &[(String, String)]) -> Option<String> {
+pub(crate) fn creation_refusal(name: &str, properties: &[(String, String)]) -> Option<String> {
     let is_reserved = target_of(name, properties).is_some();
     is_reserved.then(|| format!("the property {TARGET_PROPERTY} is reserved for replicators"))
 }
