@@ -180,6 +180,25 @@ fn a_refused_entry_is_named_until_it_is_skipped() {
 }
 
 #[test]
+fn a_skip_restarts_the_pump_so_that_it_drops_the_entries_that_it_holds() {
+    for (request, left) in [
+        (SubscriptionRequest::Skip(2), &["3"][..]),
+        (SubscriptionRequest::SkipAll, &[]),
+    ] {
+        let (mut world, mut producer) = replicating(config(), json!({}));
+        for text in ["1", "2", "3"] {
+            publish(&mut world, &mut producer, text, local);
+        }
+        let mut pump = attach(&mut world);
+        assert_eq!(pump.receive_texts(&mut world, 1, PLENTY), ["1", "2", "3"]);
+        world.expect_done(TOPIC, about("pulsar.repl.b", request));
+        pump.expect(&mut world, Type::CloseConsumer);
+        let mut pump = attach(&mut world);
+        assert_eq!(pump.receive_texts(&mut world, 1, PLENTY), left);
+    }
+}
+
+#[test]
 fn the_narrowest_rate_of_replicators_counts_entries_and_no_other_rate_applies() {
     let rate = |messages: u64| json!({ "dispatchThrottlingRateInMsg": messages });
     for expected in [30, 20, 10] {

@@ -284,7 +284,7 @@ pub(crate) fn counting_expired(
 }
 
 /// Moves a cursor forward. Consumers stay connected and keep what they have received. Only a
-/// replicator starts again, because it may be stuck at an entry that is skipped.
+/// replicator starts again, so that its sender drops the skipped entries that it holds.
 fn move_forward(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey, to: Position) {
     let restarts = topic.subs[key].replicator.is_some();
     if restarts {
