@@ -15,7 +15,7 @@ use vela_proto::base_command::Type;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::{NAMESPACE, policies_key};
-use vela_simulator::{SimulatedBrokerConfig, World};
+use vela_simulator::{SimulatedBrokerConfig, SimulationStep, World};
 
 use super::diagnosis::{ask, causes_of};
 use super::policies::world_with;
@@ -142,16 +142,30 @@ fn a_stated_retention_or_ttl_keeps_its_meaning() {
 }
 
 #[test]
-fn a_stated_deletion_of_an_inactive_topic_counts_its_messages() {
-    let mut world = start(false);
-    world.apply_metadata(
-        NAMESPACE,
-        r#"{"inactive_topic_policies": {"deleteWhileInactive": true}}"#,
-    );
-    publish(&mut world, 0..3);
-    world.pass(5 * MINUTE, MINUTE);
-    assert!(!exists(&mut world, TOPIC));
-    assert_eq!(shown(&mut world), [(Discard::Unclaimed, 3)]);
+fn a_stated_deletion_of_an_inactive_topic_counts_its_messages_once() {
+    for (is_compacted, failures) in [(false, 0), (false, 2), (true, 0), (true, 2)] {
+        let mut world = start(false);
+        world.apply_metadata(
+            NAMESPACE,
+            r#"{"inactive_topic_policies": {"deleteWhileInactive": true}}"#,
+        );
+        publish(&mut world, 0..3);
+        if is_compacted {
+            world.expect_done(TOPIC, TopicRequest::Compact);
+        }
+        for _ in 0..failures {
+            for _ in 0..5 {
+                world.advance(MINUTE);
+                world.run_except(|step| *step == SimulationStep::Metadata);
+            }
+            world.fail_next_write("the disk is full");
+            assert!(exists(&mut world, TOPIC));
+            assert_eq!(counted(&world, Discard::Unclaimed), 0);
+        }
+        world.pass(5 * MINUTE, MINUTE);
+        assert!(!exists(&mut world, TOPIC));
+        assert_eq!(shown(&mut world), [(Discard::Unclaimed, 3)]);
+    }
 }
 
 #[test]
@@ -286,7 +300,7 @@ fn unread_messages_wait_for_a_reader_to_reconnect_but_not_for_one_that_has_close
             "close" => slow.close_consumer(&mut world, 1),
             _ => world.restart_or_crash(leaving == "restart"),
         }
-        world.pass(40_000, 10_000);
+        world.pass(50_000, 10_000);
         publish(&mut world, 45..46);
         let expected = if leaving == "close" { 6 } else { 46 };
         assert_eq!(world.internal_stats(TOPIC).entries, expected, "{leaving}");

@@ -148,10 +148,13 @@ pub(super) fn check_topic(
 }
 
 /// Returns the number of entries, unless an application's subscription has had its chance at them.
+/// Unlike in [`retention::is_subscribed`], compaction does not count: it releases ledgers, but is
+/// no reason to delete their topic.
 fn unclaimed_entries(topic: &Topic) -> u64 {
-    let mut subscriptions = topic.subs.values(roles::any);
-    u64::from(!subscriptions.any(|it| it.role == CursorRole::Durable))
-        * topic.state.ledgers.entries()
+    match topic.subs.values(roles::durable).next() {
+        Some(_) => 0,
+        None => topic.state.ledgers.entries(),
+    }
 }
 
 /// Logs that a topic is deleted for inactivity, and counts the unclaimed messages that go with it.
