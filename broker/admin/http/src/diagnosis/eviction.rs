@@ -120,8 +120,20 @@ struct PendingSpace {
 }
 
 impl PendingSpace {
-    fn bytes(&self) -> u64 {
-        self.rounds.iter().map(|(_, bytes)| bytes).sum()
+    fn expire(&mut self, now: Instant) {
+        self.rounds.retain(|(until, _)| now < *until);
+    }
+
+    /// Returns the room that there will be once the files are deleted.
+    fn added_to(&self, room: DiskRoom) -> DiskRoom {
+        let left = room.left + self.rounds.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        DiskRoom { left, ..room }
+    }
+
+    /// Returns how many of `unclaimed` bytes must go in this round.
+    fn missing(&mut self, room: DiskRoom, unclaimed: u64) -> u64 {
+        self.note_unclaimed(unclaimed);
+        self.added_to(room).missing(unclaimed)
     }
 
     /// Takes off the unclaimed messages that have arrived since the last round. Otherwise space that
@@ -135,10 +147,9 @@ impl PendingSpace {
         self.unclaimed = unclaimed;
     }
 
-    fn note_deleted(&mut self, bytes: u64) {
+    fn note_deleted(&mut self, bytes: u64, now: Instant) {
         self.unclaimed = self.unclaimed.saturating_sub(bytes);
-        self.rounds
-            .push_back((Instant::now() + RECLAIM_TIME, bytes));
+        self.rounds.push_back((now + RECLAIM_TIME, bytes));
     }
 }
 
@@ -162,9 +173,7 @@ async fn evict(
         (found.filter(|it| scan.includes(core, &it.topic))).for_each(|it| oldest.add(it));
     })
     .await?;
-    pending.note_unclaimed(oldest.bytes);
-    let left = room.left + pending.bytes();
-    let missing = DiskRoom { left, ..room }.missing(oldest.bytes);
+    let missing = pending.missing(room, oldest.bytes);
     let requests = oldest.shares(missing).into_iter().map(|(name, bytes)| {
         let (core, request) = (api.cores.core_of(&name), TopicRequest::Evict(bytes));
         (core, AdminRequest::Topic { name, request })
@@ -184,19 +193,19 @@ pub(crate) async fn watch(api: ApiState) {
     while api.peers.is_none() {
         tokio::time::sleep(std::mem::replace(&mut pause, INTERVAL)).await;
         let began = Instant::now();
-        pending.rounds.retain(|(until, _)| began < *until);
+        pending.expire(began);
         let Some(room) = DiskRoom::if_short(&api.broker.sample()) else {
             continue;
         };
-        let left = room.left + pending.bytes();
+        let expected = pending.added_to(room);
         // A disk that neither fills nor is full needs no further scan.
-        if left > 0 && settled == Some(DiskRoom { left, ..room }) {
+        if expected.left > 0 && settled == Some(expected) {
             continue;
         }
         settled = None;
         match evict(&api, room, &mut pending).await {
-            Ok(0) => settled = Some(DiskRoom { left, ..room }),
-            Ok(bytes) => pending.note_deleted(bytes),
+            Ok(0) => settled = Some(expected),
+            Ok(bytes) => pending.note_deleted(bytes, Instant::now()),
             Err(_) => tracing::debug!("a core did not answer the search for unclaimed messages"),
         }
         pause = SHORT_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
@@ -207,6 +216,7 @@ pub(crate) async fn watch(api: ApiState) {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use vela_engine::admin::diagnosis::UnclaimedLedger;
+    use vela_simulator::rng::{Rng, seeds};
 
     use super::*;
 
@@ -235,11 +245,44 @@ mod tests {
     fn deleted_ledgers_count_as_free_only_until_new_messages_have_replaced_them() {
         let mut pending = PendingSpace::default();
         pending.note_unclaimed(100);
-        pending.note_deleted(10);
-        pending.note_deleted(20);
+        pending.note_deleted(10, Instant::now());
+        pending.note_deleted(20, Instant::now());
         for (unclaimed, free) in [(70, 30), (85, 15), (60, 15), (200, 0)] {
             pending.note_unclaimed(unclaimed);
-            assert_eq!(pending.bytes(), free);
+            assert_eq!(pending.added_to(DiskRoom { left: 0, least: 0 }).left, free);
+        }
+    }
+
+    #[test]
+    fn a_steady_producer_neither_fills_the_disk_nor_loses_more_than_necessary() {
+        for seed in seeds(100) {
+            let mut rng = Rng::new(seed);
+            let (size, least) = (rng.range(200, 10_000) * MIB, rng.range(4, 64) * MIB);
+            let (ledger, wanted) = (rng.range(1, 8) * MIB, AMPLE_BYTES.min(size / 2));
+            // The files of a ledger go `lag` rounds after it. The producer may take half of the
+            // wanted room meanwhile.
+            let lag = rng.range(0, 16);
+            let most = wanted / 2 / (lag + 2) / rng.range(1, 3);
+            let mut files = VecDeque::from(vec![0; lag as usize]);
+            let (mut pending, mut now, mut unclaimed) =
+                (PendingSpace::default(), Instant::now(), 0);
+            for _ in 0..6 * size / most {
+                now += SHORT_INTERVAL;
+                unclaimed += rng.range(0, most);
+                let left = size.saturating_sub(unclaimed + files.iter().sum::<u64>());
+                assert!(left > 0, "VELA_SIM_SEED={seed}: the disk is full");
+                pending.expire(now);
+                let missing = pending.missing(DiskRoom { left, least }, unclaimed);
+                let deleted = missing.next_multiple_of(ledger).min(unclaimed);
+                if deleted > 0 {
+                    pending.note_deleted(deleted, now);
+                    unclaimed -= deleted;
+                    let allowed = wanted + lag * most + ledger;
+                    assert!(size - unclaimed <= allowed, "VELA_SIM_SEED={seed}");
+                }
+                files.push_back(deleted);
+                files.pop_front();
+            }
         }
     }
 
