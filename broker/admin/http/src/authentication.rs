@@ -16,7 +16,6 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
-use vela_config::Settings;
 use vela_engine::authentication::{AuthError, Credentials};
 use vela_engine::principal::{PeerCertificate, Principal};
 use vela_security::authentication::Authenticator;
@@ -41,9 +40,11 @@ pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) ->
     let settings = api.settings();
     let (mut parts, body) = request.into_parts();
     let presented = credentials(&parts);
-    // A scrape needs credentials of its own to see names. The anonymous role is not enough.
-    let is_anonymous_scrape =
-        parts.uri.path() == "/metrics" && !authenticator.recognizes(&presented);
+    // A scrape needs credentials of its own to see names: the anonymous role is not enough. It
+    // need not name their method, because a ServiceMonitor cannot add that header.
+    let is_scrape = parts.uri.path() == "/metrics";
+    let is_anonymous_scrape = is_scrape && !authenticator.recognizes(&presented);
+    let needs_method = settings.strict_auth_method && !is_scrape;
     if is_anonymous_scrape || is_public(parts.uri.path()) {
         // Discard the body: public routes take none, and unauthenticated clients must not use the
         // memory pool shared by all request bodies.
@@ -53,7 +54,7 @@ pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) ->
         }
         return next.run(Request::from_parts(parts, Body::empty())).await;
     }
-    match principal(authenticator, &settings, &parts, &presented).await {
+    match principal(authenticator, &parts, &presented, needs_method).await {
         Ok((principal, expiry)) => {
             if let Some(permit) = parts.extensions.get::<ConnectionPermit>() {
                 permit.assign(role_of(&principal));
@@ -81,14 +82,12 @@ fn is_public(path: &str) -> bool {
 
 async fn principal(
     authenticator: &Authenticator,
-    settings: &Settings,
     request: &Parts,
     presented: &[Credentials],
+    needs_method: bool,
 ) -> Result<(Principal, Option<CredentialExpiryTime>), ApiError> {
     let unauthorized = |text| response::error_page(StatusCode::UNAUTHORIZED, text);
-    // A ServiceMonitor cannot add the header that names the method.
-    let is_strict = settings.strict_auth_method && request.uri.path() != "/metrics";
-    if is_strict && named_method(request).is_none() {
+    if needs_method && named_method(request).is_none() {
         return Err(unauthorized("Authentication method missing").into());
     }
     let peer = request.extensions.get::<ConnectInfo<SocketAddr>>();

@@ -32,7 +32,7 @@ macro_rules! authentication { ($($before:tt)*) => { settings! { $($before)*
     authenticate_metrics_endpoint: bool = false,
     "authenticateMetricsEndpoint";
 
-    /// Reject HTTP requests without the header X-Pulsar-Auth-Method-Name.
+    /// Reject HTTP requests without the header X-Pulsar-Auth-Method-Name, except for /metrics.
     strict_auth_method: bool = false,
     "strictAuthMethod";
 

@@ -115,10 +115,10 @@ pub(crate) fn handle(
         let verify = AdminReadRequest::Verify(ViewIdCheck::new(request));
         return read(topic, cx, responder, verify);
     }
-    handle_verified(topic, cx, responder, request)
+    check_and_carry_out(topic, cx, responder, request)
 }
 
-/// Handles an admin request that needs no further [`ViewIdCheck`].
+/// Handles an admin request whose [`ViewIdCheck`] has ended.
 pub(super) fn handle_verified(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -126,9 +126,18 @@ pub(super) fn handle_verified(
     request: TopicRequest,
 ) {
     // The topic's deletion may have begun while the request waited.
-    if let Some(refusal) = refusal(topic, &request) {
-        return cx.engine.answer(responder, refusal);
+    match refusal(topic, &request) {
+        Some(refusal) => cx.engine.answer(responder, refusal),
+        None => check_and_carry_out(topic, cx, responder, request),
     }
+}
+
+fn check_and_carry_out(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: AdminResponder,
+    request: TopicRequest,
+) {
     match preconditions::refusal(topic, cx, &request) {
         Some(refusal) => preconditions::refuse(topic, cx, responder, &request, refusal),
         None => carry_out(topic, cx, responder, request),
