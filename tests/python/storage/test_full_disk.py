@@ -88,14 +88,14 @@ def send_numbered(producer, numbers):
         time.sleep(0.03)
 
 
-def await_last_eviction(broker):
-    """The broker checks its disk every second, so the last messages can still cause a deletion, also under a reader."""
-    def is_steady():
-        before = broker.metric("vela_discarded_messages_total")
-        time.sleep(2.5)
-        return broker.metric("vela_discarded_messages_total") == before
+def await_last_eviction(broker, topic):
+    """Waits until the topic takes no more room than is left, and then keeps its messages, so that none goes under a reader."""
+    def has_made_way():
+        stats = json.loads(broker.http(f"/admin/v2/persistent/public/default/{topic}/stats"))
+        return stats["storageSize"] <= broker.metric("vela_disk_room_bytes")
 
-    eventually(is_steady, "no more messages are deleted")
+    eventually(has_made_way, "enough messages are deleted")
+    retain(broker, -1)
 
 
 def read_to_the_end(reader):
@@ -114,7 +114,7 @@ def test_unclaimed_messages_make_way_oldest_first_and_stop_no_producer(broker, c
     send_numbered(kept, range(20))
     send_numbered(flood, range(300))
     assert broker.metric("vela_publish_errors_total") == 0
-    await_last_eviction(broker)
+    await_last_eviction(broker, "flood")
 
     old, flood, kept = (read_to_the_end(client.create_reader(name, pulsar.MessageId.earliest)) for name in ("old", "flood", "kept"))
     assert (old, kept) == ([], list(range(20)))
@@ -150,7 +150,7 @@ def test_a_reader_that_would_fill_the_disk_is_named_and_overtaken(broker, client
     assert 'MiB because reader "forgotten' in why(broker, vela_binary, "--disk")
     send_numbered(producer, range(30, 300))
     assert broker.metric("vela_publish_errors_total") == 0
-    await_last_eviction(broker)
+    await_last_eviction(broker, "t")
     read = read_to_the_end(reader)
     assert read[:2] == [0, 1] and 30 < read[2] < 290 and read[2:] == list(range(read[2], 300))
     assert "because the disk was filling up" in why(broker, vela_binary)
