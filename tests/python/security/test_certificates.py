@@ -23,12 +23,13 @@ def curve(name):
     return ["ec", "-pkeyopt", f"ec_paramgen_curve:{name}"]
 
 
-def make(directory, name, kind, issuer=None, digest="sha256"):
-    """The files of a certificate and its key. Without an issuer it is self-signed and marked as an authority."""
+def make(directory, name, kind, issuer=None, digest="sha256", server=None):
+    """The files of a certificate and its key. Without an issuer it is self-signed, and an authority unless it names a server."""
     pem, key = (str(directory / f"{name}.{ending}") for ending in ("pem", "key"))
     signer = ["-CA", issuer[0], "-CAkey", issuer[1], f"-{digest}"] if issuer else []
-    openssl("req", "-x509", "-config", "/dev/null", "-noenc", "-subj", f"/CN={name}", "-newkey", *kind, *signer,
-            "-addext", f"basicConstraints=critical,CA:{str(not issuer).lower()}", "-keyout", key, "-out", pem)
+    address = ["-addext", f"subjectAltName={server}"] if server else []
+    openssl("req", "-x509", "-config", "/dev/null", "-noenc", "-subj", f"/CN={name}", "-newkey", *kind, *signer, *address,
+            "-addext", f"basicConstraints=critical,CA:{str(not issuer and not server).lower()}", "-keyout", key, "-out", pem)
     return pem, key
 
 
@@ -193,13 +194,8 @@ def test_aws_ca_bundle_is_trusted_and_a_damaged_one_is_ignored(vela_binary, auth
 
 @pytest.mark.parametrize("variable", ["AWS_CA_BUNDLE", "SSL_CERT_FILE"])
 def test_a_trusted_certificate_that_is_no_authority_admits_only_its_own_bucket(vela_binary, tmp_path, variable):
-    def server(name, address, *signer):
-        pem, key = (str(tmp_path / f"{name}.{ending}") for ending in ("pem", "key"))
-        openssl("req", "-x509", "-config", "/dev/null", "-noenc", "-subj", f"/CN={name}", "-newkey", *curve("P-256"), *signer,
-                "-addext", "basicConstraints=critical,CA:false", "-addext", f"subjectAltName={address}", "-keyout", key, "-out", pem)
-        return pem, key
-
-    own, other = server("own", "IP:127.0.0.1"), server("other", "DNS:other.example")
-    issued = server("issued", "IP:127.0.0.1", "-CA", other[0], "-CAkey", other[1])
+    own = make(tmp_path, "own", curve("P-256"), server="IP:127.0.0.1")
+    other = make(tmp_path, "other", curve("P-256"), server="DNS:other.example")
+    issued = make(tmp_path, "issued", curve("P-256"), other, server="IP:127.0.0.1")
     assert "there is no backup" in list_backups(vela_binary, tmp_path, own, **{variable: own[0]})
     assert "UnknownIssuer" in list_backups(vela_binary, tmp_path, issued, **{variable: other[0]})
