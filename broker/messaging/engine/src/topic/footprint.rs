@@ -106,6 +106,7 @@ impl MemoryUsageByKind {
             deleted: _,
             terminated: _,
             has_ended: _,
+            next_sub: _,
             markers: _,
             limits: _,
             retention: _,

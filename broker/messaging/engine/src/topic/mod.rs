@@ -104,6 +104,8 @@ pub(crate) struct Topic {
     has_ended: bool,
 
     subs: SubscriptionSlab,
+    /// The slot of the subscription with which the next dispatch continues; 0 for a new round.
+    next_sub: u32,
     sub_names: BTreeMap<String, SubscriptionKey>,
     /// The subscriptions that are replicators.
     replicators: Vec<SubscriptionKey>,
@@ -192,6 +194,7 @@ impl Topic {
             terminated: state.terminated.is_some(),
             has_ended: state.terminated.is_some(),
             subs,
+            next_sub: 0,
             sub_names,
             replicators,
             end_announced: BTreeSet::new(),
@@ -308,7 +311,7 @@ impl Topic {
         if !self.reads.is_empty() {
             reads::poll(self, cx);
         }
-        self.dispatch(cx, |_| true);
+        self.dispatch_round(cx);
         if self.has_ended {
             terminate::announce_ends(self, cx);
         }

@@ -112,6 +112,7 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         counters: _,
         writes: _,
         has_unsorted_backlog: _,
+        next_sub: _,
         markers: _,
         end_announced: _,
         given_up: _,

@@ -143,6 +143,27 @@ fn catching_up_evaluates_only_the_new_selector_and_yields() {
     assert!(works.iter().sum::<usize>() < BACKLOG.len(), "{works:?}");
 }
 
+#[test]
+fn the_selectors_of_many_subscriptions_take_turns() {
+    let mut site = Site::new(SimulatedBrokerConfig::default());
+    let clients = Vec::from_iter((0..40).map(|it| {
+        let command = CommandSubscribe {
+            subscription: format!("s{it}"),
+            initial_position: None,
+            ..subscribe(TOPIC, "n = 100")
+        };
+        join(&mut site.world, command)
+    }));
+    send(&mut site.world, &mut site.producer, 100..2100);
+    let served = Vec::from_iter((0..50).map(|_| {
+        site.turns(1);
+        let got = clients.iter().map(|it| arrived(&mut site.world, it).len());
+        got.sum::<usize>()
+    }));
+    assert_eq!(served.iter().sum::<usize>(), clients.len());
+    assert!(served.iter().all(|it| *it <= 5), "{served:?}");
+}
+
 /// Workers with different selectors come and go while messages arrive. The broker is rarely idle.
 #[test]
 fn each_worker_gets_all_its_messages_in_order() {

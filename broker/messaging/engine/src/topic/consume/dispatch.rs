@@ -5,8 +5,9 @@ use vela_log::Position;
 use vela_proto::ServerError;
 
 use super::cursor::ConsumerDisconnectReason;
+use crate::context::{POLL_WORK, VISIT_WORK};
 use crate::discards::Discard;
-use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
+use crate::keys::{ConsumerKey, SlabKey, SubscriptionKey, TopicKey};
 use crate::limits::PerCoreLimiters;
 use crate::message::{AckedId, StaticServerError};
 use crate::metadata::MessageAndByteRate;
@@ -21,6 +22,12 @@ use crate::topic::produce::terminate;
 use crate::topic::replicated_subscriptions::CursorAckSnapshot;
 use crate::topic::replication::{FOREIGN_ID, is_foreign, reading};
 use crate::topic::{Topic, TopicContext, discards, non_persistent};
+
+/// Returns whether a subscription takes part in dispatch now.
+#[inline(always)]
+fn is_dispatched(sub: &Subscription) -> bool {
+    !(sub.resetting || sub.awaits_acks || sub.consumers.is_empty()) && roles::visible(sub.role)
+}
 
 /// Sets a subscription's timer for delayed messages, or cancels it.
 #[inline]
@@ -91,6 +98,17 @@ fn set_memory_timer(
 }
 
 impl Topic {
+    /// Dispatches on all subscriptions, or continues the round that their selectors have interrupted.
+    #[inline]
+    pub(crate) fn dispatch_round(&mut self, cx: &mut TopicContext<'_>) {
+        let first = std::mem::take(&mut self.next_sub) as usize;
+        self.dispatch(cx, |key| key.slot() >= first);
+        if first > 0 {
+            // The earlier subscriptions may have new work by now.
+            self.mark_dirty(cx.dirty);
+        }
+    }
+
     /// Dispatches entries on the subscriptions selected by `which`, as far as their consumers have
     /// permits.
     pub(crate) fn dispatch(
@@ -111,23 +129,27 @@ impl Topic {
         self.dispatch_stored(cx, which);
     }
 
-    /// Runs one dispatch pass on each selected subscription of a persistent topic.
+    /// Runs one dispatch pass on each selected subscription of a persistent topic. Stops once
+    /// selectors have taken a whole [work budget](POLL_WORK), because each unpacks every batch.
     #[inline(always)]
     fn dispatch_stored(
         &mut self,
         cx: &mut TopicContext<'_>,
         which: impl Fn(SubscriptionKey) -> bool,
     ) {
-        let (rule, now) = (self.delay_rule(cx), cx.now);
-        let [mut again, mut trims, mut releases, mut selects] = [false; 4];
-        let (readable, mut unreadable) = (self.last_readable(), 0);
+        let (rule, now, readable) = (self.delay_rule(cx), cx.now, self.last_readable());
+        let [mut again, mut trims, mut releases] = [false; 3];
+        let (mut unreadable, mut selecting) = (0, None);
         let state = self.state.change(&mut cx.commits.checkpoint);
         for (key, sub) in self.subs.iter_mut(roles::any) {
-            let waits = sub.resetting || sub.awaits_acks || sub.consumers.is_empty();
-            if !which(key) || waits || !roles::visible(sub.role) {
+            if !which(key) || !is_dispatched(sub) {
                 continue;
             }
-            let key = (self.key, key);
+            if selecting >= Some(POLL_WORK) {
+                (self.next_sub, again) = (key.slot() as u32, true);
+                break;
+            }
+            let (key, work) = ((self.key, key), cx.engine.work + VISIT_WORK);
             let mut log = TopicLogView {
                 state,
                 commits: cx.commits,
@@ -159,16 +181,15 @@ impl Topic {
                 again |= memory::measure(sub, state, &cx.engine.account, &self.name);
                 set_memory_timer(sub, key, cx.timers, now.ms);
             }
-            again |= done.again;
-            trims |= done.trims;
+            (again, trims) = (again | done.again, trims | done.trims);
             unreadable += u64::from(done.unreadable);
-            selects |= sub.selection.is_some();
+            if sub.selection.is_some() {
+                *selecting.get_or_insert(0) += cx.engine.work - work;
+            }
         }
         discards::count(self, cx.engine, Discard::Unreadable, unreadable);
-        if selects {
-            for key in self.subs.keys(roles::visible) {
-                super::selectors::acknowledge_rejected(self, cx, key);
-            }
+        if selecting.is_some() {
+            super::selectors::acknowledge_all_rejected(self, cx);
         }
         if trims {
             self.trim(cx.commits, now);

@@ -131,6 +131,13 @@ pub(crate) fn acknowledge_rejected(
     }
 }
 
+/// Performs [`acknowledge_rejected`] for each subscription.
+pub(super) fn acknowledge_all_rejected(topic: &mut Topic, cx: &mut TopicContext<'_>) {
+    for key in topic.subs.keys(roles::visible) {
+        acknowledge_rejected(topic, cx, key);
+    }
+}
+
 /// Acknowledges the rest of a scalable topic's sealed segment for a stream consumer whose selector
 /// matches none of the remaining messages. Its next cumulative ack would cover them, but it is
 /// assigned the child segments only once this backlog is empty.
