@@ -124,6 +124,12 @@ impl TopicPattern {
         self.bytes
     }
 
+    /// Whether the pattern is of the smallest size class. Others can take a millisecond to compile.
+    pub fn is_small(&self) -> bool {
+        let [smallest, ..] = SIZES;
+        self.bytes <= 2 * smallest
+    }
+
     /// Returns the cost of matching `name`, in equivalent bytes matched against a pattern of the
     /// smallest size class. In the worst case each byte visits every state. Backtracking is charged
     /// for the maximum number of steps.

@@ -263,6 +263,22 @@ fn many_watchers_learn_of_a_topic_in_several_turns_and_delay_no_other_namespace(
     writer.discard(&mut world);
 }
 
+#[test]
+fn one_large_pattern_is_compiled_in_a_turn() {
+    let mut world = world();
+    let mut client = ScriptedClient::connect(&mut world, 0);
+    let watch = |id| say::watch(id, id, "public/default", r"(\w{1,50}){1,20}", None);
+    (0..8).for_each(|id| client.say(&mut world, &watch(id)));
+    world.run_except(|step| matches!(step, SimulationStep::Turn(_)));
+    (0..2).for_each(|_| turn(&mut world));
+    assert!(count(&mut client, &mut world, Type::WatchTopicListSuccess) <= 3);
+    client.settle(&mut world);
+    assert_eq!(
+        count(&mut client, &mut world, Type::WatchTopicListSuccess),
+        8
+    );
+}
+
 /// Creates a connection with `consumers` Exclusive consumers, each on its own subscription.
 fn crowded(consumers: u64) -> (World, String, ScriptedClient) {
     let (mut world, topic, mut client) = world().with_client(0);

@@ -28,6 +28,15 @@ const CHANGE_BYTES: usize = 128 << 10;
 /// Maximum number of watchers of an ended session that are removed per event loop iteration.
 const WATCHERS_CLOSED_PER_TURN: usize = 128;
 
+/// Compiles a pattern. Unless it is small, that ends the iteration's budget for expensive commands.
+fn compile(cx: &mut EngineContext, text: &str) -> Result<TopicPattern, TopicPatternError> {
+    let pattern = TopicPattern::parse(text);
+    if !pattern.as_ref().is_ok_and(TopicPattern::is_small) {
+        cx.turn_units = 0;
+    }
+    pattern
+}
+
 /// The topic list watchers of a session, by the ids that its client chose.
 type SessionTopicListWatchers = BTreeMap<u64, TopicListWatcher>;
 
@@ -97,7 +106,7 @@ impl SessionTopicListState {
                 && TopicPattern::length(pattern) <= LONGEST_PATTERN
         });
         let long_pattern = pattern.take_if(|it| TopicPattern::length(it) > limit);
-        let pattern = match pattern.as_deref().map(TopicPattern::parse) {
+        let pattern = match pattern.as_deref().map(|it| compile(cx, it)) {
             None => None,
             Some(Ok(pattern)) => Some(pattern),
             // The broker cannot apply this pattern. The response says that nothing was filtered, so
@@ -346,7 +355,7 @@ impl SessionTopicListState {
             let snapshot = watcher.change(TopicListWatcher::snapshot);
             return send_snapshot(conn, cx, request_id, id, snapshot, watch.topics_hash);
         }
-        let pattern = match TopicPattern::parse(&watch.topics_pattern) {
+        let pattern = match compile(cx, &watch.topics_pattern) {
             Ok(pattern) => pattern,
             Err(error) => {
                 return conn.send_error(cx, request_id, error.code(), error.to_string());
