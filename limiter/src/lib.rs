@@ -11,13 +11,12 @@
 //! * [`PeriodBucket`] limits dispatch rates. Its clock is in milliseconds.
 //! * [`MemoryLimit`] is a FIFO byte limit from which a sender reserves memory before it queues a
 //!   message.
-//! * [`FrameBudget`] and [`Budget`] admit the memory for partially received frames.
+//! * [`FramePool`] admits the memory for partially received frames. Its clock is in milliseconds.
 //!
 //! This crate is stable: what the manual shows of it keeps working in later releases.
 
 pub mod account;
 pub mod bucket;
-pub mod budget;
 pub mod frames;
 pub mod memory;
 pub mod notify;
@@ -33,8 +32,7 @@ pub mod waiters;
 
 pub use account::{Account, Charge, Kind, Level, OutOfMemory, Owner, Promise};
 pub use bucket::{Pace, PublishRate, TokenBucket};
-pub use budget::{Admission, Budget, Requester, over_share};
-pub use frames::FrameBudget;
+pub use frames::{FramePool, FrameRequest, Lane, SenderSpeed};
 pub use memory::{BufferMemory, Holder};
 pub use notify::Listener;
 pub use pending::Pending;
@@ -42,6 +40,6 @@ pub use period::PeriodBucket;
 pub use policy::{MemoryLimiter, Mode, ParseModeError, State, Transitions};
 pub use reservation::{Full, MemoryLimit, Reservation, Reserve};
 pub use shared::{SharedBucket, SharedRate};
-pub use shares::{FixedShares, Shares};
+pub use shares::{FixedShares, Shares, over_share};
 pub use throttle::{HoldCounts, Latch, Reason, Released, Throttle};
 pub use waiters::{HoldTicket, RateLimiter, Waiters};

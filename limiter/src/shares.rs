@@ -159,9 +159,35 @@ impl<const COMMON: usize> FixedShares<COMMON> {
     }
 }
 
+/// Returns whether a connection whose inbound frames retain `owner_bytes` must stop reading because
+/// it exceeds its fair share of memory. From 75 % of the limit (`crowded`, see
+/// [`MemoryLimiter::is_crowded`](crate::MemoryLimiter::is_crowded)), no connection may retain more
+/// than `limit` / `owners`, where `owners` is the number of connections that retain any memory.
+///
+/// Check again whenever the connection releases bytes and whenever the memory limiter reports a
+/// state change, because other connections may keep usage that high for a long time.
+#[must_use]
+pub fn over_share(owner_bytes: u64, owners: usize, limit: i64, crowded: bool) -> bool {
+    let Ok(limit) = u64::try_from(limit) else {
+        return false;
+    };
+    crowded && limit > 0 && u128::from(owner_bytes) * (owners.max(1) as u128) > u128::from(limit)
+}
+
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_share_counts_only_while_memory_is_crowded() {
+        assert!(!over_share(1_000, 1, 100, false));
+        assert!(!over_share(25, 4, 100, true));
+        assert!(over_share(26, 4, 100, true));
+        assert!(!over_share(1_000, 4, 0, true) && !over_share(1_000, 4, -1, true));
+        assert!(over_share(101, 0, 100, true));
+        assert!(over_share(u64::MAX, usize::MAX, i64::MAX, true));
+        assert!(!over_share(0, 4, 100, true));
+    }
 
     fn fill(pool: &mut Shares<u32>, owner: u32) -> u64 {
         while pool.try_take(&owner, 1) {}

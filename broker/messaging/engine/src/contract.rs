@@ -138,6 +138,20 @@ pub struct InFlightPublishStats {
     pub burst: usize,
 }
 
+/// How the memory for incoming frames concerns a connection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum InboundStatus {
+    /// The connection neither waits for memory nor keeps others waiting.
+    #[default]
+    Unaffected,
+    /// The connection is not read, because received frames take too much memory.
+    Throttled,
+    /// The connection is not read, because its incomplete frame waits for admission.
+    Waiting,
+    /// The connection's frame is slow or silent, and holds memory that others wait for.
+    Blocking,
+}
+
 /// One core's broker logic: single-threaded, without IO, driven by events and the time.
 pub trait PerCoreBrokerEngine: 'static {
     /// The type of messages that cores send to each other.
@@ -209,9 +223,9 @@ pub trait PerCoreBrokerEngine: 'static {
     fn is_choked(&mut self, _conn: ConnId) -> bool {
         false
     }
-    /// Reports that reading from the socket was paused for lack of memory, or has resumed. Used
-    /// only for diagnosis.
-    fn held_by_memory(&mut self, _conn: ConnId, _held: bool, _now: Now) {}
+    /// Reports a change in how the memory for incoming frames concerns a connection. Used only for
+    /// diagnosis.
+    fn set_inbound_status(&mut self, _conn: ConnId, _status: InboundStatus, _now: Now) {}
     /// Returns whether a throttled connection's queued frames may contain a keep-alive signal that
     /// cannot be handled yet.
     fn may_hide_life(&self, _frames: &VecDeque<Frame>) -> bool {

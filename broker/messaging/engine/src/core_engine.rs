@@ -10,8 +10,8 @@ use vela_limiter::Owner;
 
 use crate::context::POLL_WORK;
 use crate::contract::{
-    EngineBufferUsage, EngineStats, InFlightPublishStats, NetworkIoRequests, PerCoreBrokerEngine,
-    SocketReadMode,
+    EngineBufferUsage, EngineStats, InFlightPublishStats, InboundStatus, NetworkIoRequests,
+    PerCoreBrokerEngine, SocketReadMode,
 };
 use crate::principal::PeerCertificate;
 use crate::session::{self, moves};
@@ -97,8 +97,8 @@ impl PerCoreBrokerEngine for Engine {
         self.sessions.is_choked(conn)
     }
 
-    fn held_by_memory(&mut self, conn: ConnId, held: bool, now: Now) {
-        self.sessions.held_by_memory(conn, held, now);
+    fn set_inbound_status(&mut self, conn: ConnId, status: InboundStatus, now: Now) {
+        self.sessions.set_inbound_status(conn, status, now);
     }
 
     fn may_hide_life(&self, frames: &VecDeque<Frame>) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 pub(super) use vela_engine::contract::{
-    ConnectionOutput, EngineBufferUsage, NetworkIoRequests, PerCoreBrokerEngine,
+    ConnectionOutput, EngineBufferUsage, InboundStatus, NetworkIoRequests, PerCoreBrokerEngine,
 };
 pub(super) use vela_engine::{
     ConnId, CoreId, EngineStats, Now, SessionHandoffPayload, SocketReadMode,

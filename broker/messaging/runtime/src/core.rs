@@ -213,7 +213,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         let mut worked = mem::take(&mut self.more) || !self.ready.is_empty();
         self.handle_reactor_events();
         worked |= self.take_sockets(now);
-        worked |= self.follow_limiter();
+        worked |= self.follow_limiter(now);
         let mail = self.take_mail(now);
         worked |= mail;
         worked |= self.poll_storage(now);
@@ -326,7 +326,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 .next_us()
                 .filter(|_| !self.queues.ticked.is_empty()),
             trickle_checks.map(|due| due.max(self.trickles_checked_us + TRICKLE_CHECK_US)),
-            self.memory.watch_due_ms().map(|due| due * 1000),
+            self.memory.watch_due_ms(now / 1000).map(|due| due * 1000),
             lingering,
             self.housekeeping_us,
             (self.stage != CpuCoreLifecycleStage::Running).then_some(now + STOP_CHECK_US),

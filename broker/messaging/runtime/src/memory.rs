@@ -4,14 +4,15 @@
 //!   fair share is not read. Frames that were already read still go to the engine, and an incomplete frame is read to its end but no
 //!   further, because both release memory. Only a frame that has barely begun, and would wait for a rate limit anyway, is postponed
 //!   (`paced`).
-//! * A frame's announced size allocates nothing. Its buffer (root) grows as bytes arrive. Beyond a small allowance, it grows only as the
-//!   core's pool admits it: a first part, then the whole frame. A connection that waits for admission is not read.
+//! * A frame's announced size allocates nothing. Its buffer (root) grows as bytes arrive. Beyond a small allowance, it grows only once the
+//!   core's pool has admitted the frame (`admission`). A connection that waits for admission is not read.
 //! * A connection is closed if its frame makes no progress for `frameTimeout`. While other connections wait for the frame's memory, it is
 //!   also closed if the frame arrives too slowly to complete within that time.
 //!
 //! A waiting connection is woken by the event that ends its wait: a change of the limiter's state, or memory released to the pool. Only the
-//! scan for stalled frames (`watch`) uses the clock.
+//! pool's trials and the scan for stalled frames (`watch`) use the clock.
 
+mod admission;
 mod intake;
 mod paced;
 mod per_conn;
@@ -20,40 +21,35 @@ mod small_limit;
 mod tests;
 mod watch;
 
+use self::admission::FrameClaim;
 pub(super) use self::intake::SharedInboundMemoryState;
 use self::paced::ThrottledFrameMemoryUsage;
 pub(super) use self::per_conn::ConnInboundMemoryState;
 pub(super) use self::small_limit::small_limit;
 use self::watch::StalledConnectionScanner;
+use super::clock::MonotonicClock;
 use super::conn::Conn;
 use super::contract::{
-    ConnId, CoreId, EngineBufferUsage, Now, PerCoreBrokerEngine, PerCoreStorageIo, SocketReadMode,
+    CoreId, EngineBufferUsage, InboundStatus, Now, PerCoreBrokerEngine, PerCoreStorageIo,
+    SocketReadMode,
 };
 use super::core::PerCoreEventLoop;
 use super::post::CpuCoreMailboxes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use vela_base::invariant::broken;
 use vela_codec::{Accounting, IN_PLACE_MIN, PARTIAL_MIN, Sizes};
 use vela_limiter::{
-    Admission, Budget, Holder, Listener, MemoryLimiter, Mode, Owner, Requester, over_share,
-    policy::State as Policy,
+    FramePool, Holder, Lane, Listener, MemoryLimiter, Mode, over_share, policy::State as Policy,
 };
 
 /// Bytes that a partly received frame may use without reserving memory, enough for a client that
 /// pipelines small messages. This allowance is reduced if all connections together would get more
 /// than a quarter of the core's memory for such frames.
 const FREE: usize = 8 * 1024;
-/// Bytes that are reserved at first for a large, partly received frame. The rest is reserved later,
-/// so that frames that have only begun do not take memory from frames that are actually arriving.
-const FIRST_PART: usize = 128 * 1024;
-/// The size classes of frames, each with its own memory pool so that small frames never wait for larger ones. Each entry is the maximum
-/// frame size in bytes and the pool's share in eighths. Larger frames get the remaining share.
-const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
-/// The index of the separate memory pool for the partly received frames of unauthenticated
-/// connections, so that no other connection waits for those frames. This pool gets an additional
-/// eighth of the core's memory for partly received frames.
-const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
+/// An admitted frame whose buffer outgrows this many bytes gets a buffer of its full size.
+const SMALL_FRAME: usize = 128 * 1024;
+/// The pool of unauthenticated connections has `1 / UNAUTHENTICATED_PARTS` of the size of the other pool.
+const UNAUTHENTICATED_PARTS: u64 = 8;
 /// The special value of `PerCoreInboundMemory::share` that means that the memory for partly received
 /// frames is unlimited.
 const UNBOUNDED: u64 = u64::MAX;
@@ -91,16 +87,6 @@ impl SocketReadBuffer {
     }
 }
 
-/// A request to reserve memory for one partly received frame.
-#[derive(Debug, Clone, Copy)]
-struct FrameMemoryRequest {
-    pool: u8,
-    /// The announced size of the frame.
-    total: u32,
-    bytes: usize,
-    granted: bool,
-}
-
 /// One core's accounting and limits for the memory of received frames.
 pub(super) struct PerCoreInboundMemory {
     pub(super) intake: Arc<SharedInboundMemoryState>,
@@ -112,13 +98,11 @@ pub(super) struct PerCoreInboundMemory {
     counted: Arc<dyn Accounting>,
     /// The connections whose reads are paused until the memory limiter has capacity again.
     waiting: Vec<usize>,
-    /// The memory pools for incomplete frames: one per size class (small, medium, large), and one for unauthenticated connections.
-    pools: [Budget<usize>; UNAUTHENTICATED_POOL + 1],
-    /// Whether a partly received frame has requested memory since waiting requests were last
-    /// granted. A new request can allow another waiting frame to proceed.
-    has_new_request: bool,
-    /// The total bytes that this core may reserve for partly received frames, across all size
-    /// classes.
+    /// The memory for incomplete frames. Unauthenticated connections have their own, so that no other connection waits for them.
+    pool: FramePool<usize>,
+    unauthenticated_pool: FramePool<usize>,
+    /// The total bytes that this core may reserve for partly received frames, without those of
+    /// unauthenticated connections.
     share: u64,
     /// The total bytes of frames that are waiting for publish rate limits.
     paced: u64,
@@ -146,8 +130,8 @@ impl PerCoreInboundMemory {
             accounting,
             counted,
             waiting: Vec::new(),
-            pools: std::array::from_fn(|_| Budget::new(0)),
-            has_new_request: false,
+            pool: FramePool::new(0),
+            unauthenticated_pool: FramePool::new(0),
             share: UNBOUNDED,
             paced: 0,
             reported: EngineBufferUsage::default(),
@@ -175,8 +159,7 @@ impl PerCoreInboundMemory {
 
     /// Sizes this core's memory pools for partly received frames. Such frames on all cores get half
     /// of the inbound memory limit, or a quarter of the budget for all buffers if there is no
-    /// limit. Each pool holds at least two initial reservations (`FIRST_PART`). A frame larger than
-    /// its pool is admitted alone and exceeds the pool's size: see [`small_limit()`].
+    /// limit. Single frames can exceed a pool: see [`small_limit()`].
     fn size_pools(&mut self, policy: Policy) {
         let budget = self.intake.limiter.memory().budget();
         let all = match (policy.mode, u64::try_from(policy.limit).unwrap_or(0)) {
@@ -187,11 +170,10 @@ impl PerCoreInboundMemory {
         };
         let share = all.map_or(UNBOUNDED, |all| all / u64::from(self.cores.max(1)));
         self.share = share;
-        let rest = 8 - CLASSES.iter().map(|(_, part)| part).sum::<u64>();
-        let parts = CLASSES.iter().map(|(_, part)| *part).chain([rest, 1]);
-        for (pool, part) in self.pools.iter_mut().zip(parts) {
-            pool.set_limit((share / 8 * part).max(2 * FIRST_PART as u64));
-        }
+        let least = 4 * SMALL_FRAME as u64;
+        self.pool.set_limit(share.max(least));
+        self.unauthenticated_pool
+            .set_limit((share / UNAUTHENTICATED_PARTS).max(least));
     }
 
     /// Returns the bytes that each connection's incomplete frame may use without reserving pool memory, given the
@@ -211,13 +193,6 @@ impl PerCoreInboundMemory {
         self.share != UNBOUNDED && after <= self.share.saturating_mul(self.cores.into())
     }
 
-    /// Returns whether the inbound memory pools would immediately grant memory to a new frame of any size.
-    fn is_roomy(&self) -> bool {
-        self.pools.iter().take(UNAUTHENTICATED_POOL).all(|pool| {
-            pool.waiting() == 0 && pool.used().saturating_add(FIRST_PART as u64) <= pool.limit()
-        })
-    }
-
     /// Returns whether a connection whose received frames use `bytes` exceeds its fair share while
     /// memory is short.
     fn is_over_share(&self, bytes: usize) -> bool {
@@ -230,65 +205,6 @@ impl PerCoreInboundMemory {
                 limiter.limit(),
                 true,
             )
-    }
-
-    /// Returns the waiting connections whose incomplete frames can now get memory from the inbound memory pools.
-    fn granted(&mut self) -> Vec<usize> {
-        self.has_new_request = false;
-        let pools = self.pools.iter_mut();
-        pools
-            .flat_map(|pool| std::iter::from_fn(|| pool.next_granted()))
-            .collect()
-    }
-
-    /// Reserves memory so that the buffer of a partly received frame of `total` bytes may grow to
-    /// `capacity`. Returns whether the reservation is granted.
-    ///
-    /// Memory is reserved in two steps: `FIRST_PART` bytes, and then the rest. A frame with a full
-    /// reservation never waits again. Even if all other frames are waiting, a memory pool exceeds
-    /// its size by at most one frame.
-    fn admit(
-        &mut self,
-        engine: &mut impl PerCoreBrokerEngine,
-        key: usize,
-        conn: &mut Conn,
-        total: usize,
-        capacity: usize,
-    ) -> bool {
-        let wanted = match capacity {
-            first if first <= FIRST_PART => FIRST_PART.min(total),
-            _ => total,
-        };
-        let mut claim = conn.inbound.claim.unwrap_or_else(|| FrameMemoryRequest {
-            pool: match conn.unauthenticated {
-                Some(_) => UNAUTHENTICATED_POOL,
-                None => CLASSES.partition_point(|(largest, _)| *largest < total),
-            } as u8,
-            total: total as u32,
-            bytes: 0,
-            granted: true,
-        });
-        if claim.bytes < wanted {
-            let more = (wanted - claim.bytes) as u64;
-            let tenant = conn
-                .id
-                .map_or(Owner::BROKER, |id| engine.publishing_tenant(id));
-            let is_proven = conn.inbound.is_proven;
-            let requester = Requester { tenant, is_proven };
-            match self.pools.get_mut(usize::from(claim.pool)) {
-                Some(pool) => {
-                    let admission = match wanted < total {
-                        true => pool.begin_for(requester, key, more),
-                        false => pool.grow_for(requester, key, more),
-                    };
-                    claim.granted = admission == Admission::Granted;
-                }
-                None => broken!("a frame of {total} bytes has no pool"),
-            }
-            (claim.bytes, self.has_new_request) = (wanted, true);
-        }
-        conn.inbound.claim = Some(claim);
-        claim.granted
     }
 }
 
@@ -330,12 +246,9 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         if let Some(conn) = self.conns.get_mut(key) {
             if source.is_none() {
                 conn.excuse(now);
-            } else if conn.inbound.held {
-                conn.inbound.held = false;
-                self.memory.intake.release();
-                if let Some(id) = conn.id {
-                    self.engine.held_by_memory(id, false, now);
-                }
+            } else if conn.inbound.is_held() {
+                let status = InboundStatus::Unaffected;
+                self.memory.set_status(conn, &mut self.engine, status, now);
             }
         }
         source
@@ -380,11 +293,14 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             } else {
                 (total, SocketReadBuffer::Buffer(limit))
             };
-            let engine = &mut self.engine;
-            if capacity <= free || self.memory.admit(engine, key, conn, total, capacity) {
-                // Inbound memory is reserved for the whole frame, so allocate its buffer at once. Growing in steps
-                // would copy megabytes in one loop iteration.
-                if capacity > FIRST_PART
+            if capacity <= free && conn.inbound.frame.is_none() {
+                return Some(source);
+            }
+            let claim = self.memory.admit(&mut self.engine, key, conn, total, now);
+            if let FrameClaim::Admitted(lane) = claim {
+                // Growing in steps would copy megabytes in one loop iteration.
+                if lane == Lane::Main
+                    && capacity > SMALL_FRAME
                     && rule == SocketReadMode::Read
                     && self.memory.has_room_for(total)
                 {
@@ -392,31 +308,18 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 }
                 return Some(source);
             }
-            // All frames with a partial reservation in this memory pool may now be waiting for
-            // more. The pool then grants the first request anyway, to avoid a deadlock.
-            self.serve_pools();
+            let status = InboundStatus::Waiting;
+            self.memory.set_status(conn, &mut self.engine, status, now);
         } else if tight {
             if !std::mem::replace(&mut conn.inbound.listed, true) {
                 self.memory.waiting.push(key);
             }
-            self.release_claim(key);
+            let status = InboundStatus::Throttled;
+            self.memory.set_status(conn, &mut self.engine, status, now);
         } else {
             return Some(SocketReadBuffer::Buffer(limit));
         }
-        self.hold_for_memory(key, id, now);
         None
-    }
-
-    /// Counts a connection as paused for lack of memory and tells the engine, unless it is paused already.
-    #[inline]
-    fn hold_for_memory(&mut self, key: usize, id: ConnId, now: Now) {
-        let Some(conn) = self.conns.get_mut(key) else {
-            return;
-        };
-        if !std::mem::replace(&mut conn.inbound.held, true) {
-            self.memory.intake.hold();
-            self.engine.held_by_memory(id, true, now);
-        }
     }
 
     /// Updates the accounting of the inbound memory that a connection still holds after its frames were passed to the engine.
@@ -426,17 +329,14 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             return;
         };
         let arrived = conn.decoder.arrived().unwrap_or(0);
-        let claim = conn.inbound.claim;
+        let assembled = conn.decoder.missing().and(conn.decoder.announced());
         if arrived < std::mem::replace(&mut conn.inbound.arrived, arrived)
-            || claim.is_some_and(|it| conn.decoder.announced() != Some(it.total as usize))
+            || (conn.inbound.frame).is_some_and(|it| assembled != Some(it.total()))
         {
             conn.inbound.pace = None;
-            if let Some(claim) = claim {
-                conn.inbound.is_proven |= usize::from(claim.pool) < UNAUTHENTICATED_POOL;
-                self.memory.watch.note_completed(claim.pool);
-                // A new frame has begun, so release the previous frame's memory reservation. Otherwise a busy producer
-                // would keep that pool memory from other connections forever.
-                self.release_claim(key);
+            if conn.inbound.frame.is_some() {
+                // The frame is complete. The next one must ask again, or a busy producer would keep the memory forever.
+                self.release_frame(key, now);
                 return self.note_inbound(key, now);
             }
         }
@@ -445,51 +345,21 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         if std::mem::replace(&mut conn.inbound.counts, counts) != counts {
             self.memory.intake.count_holder(counts);
         }
-        let capacity = conn.decoder.retained();
-        match (conn.decoder.announced(), conn.decoder.next_capacity()) {
-            (Some(total), Some(_)) if capacity > free => {
-                // These bytes have already arrived, so reserve memory for them anyway. If the
-                // frame's memory pool is exhausted, no more are read until it has capacity.
-                self.memory
-                    .admit(&mut self.engine, key, conn, total, capacity);
-                if self.memory.has_new_request {
-                    self.serve_pools();
-                }
-            }
-            (_, None) => self.release_claim(key),
-            _ => {}
+        if conn.inbound.frame.is_none()
+            && conn.decoder.retained() > free
+            && let Some(total) = assembled
+        {
+            // These bytes have already arrived, so the frame needs admission even if it is not read now.
+            self.memory.admit(&mut self.engine, key, conn, total, now);
         }
         if unfinished {
             self.watch(key, now);
         }
     }
 
-    /// Releases the inbound memory reserved for a frame that is complete or dropped.
-    fn release_claim(&mut self, key: usize) {
-        let Some(conn) = self.conns.get_mut(key) else {
-            return;
-        };
-        if let Some(claim) = conn.inbound.claim.take() {
-            if let Some(pool) = self.memory.pools.get_mut(usize::from(claim.pool)) {
-                pool.release(key);
-            }
-            self.serve_pools();
-        }
-    }
-
-    /// Wakes the connections whose incomplete frames have been granted memory.
-    fn serve_pools(&mut self) {
-        for key in self.memory.granted() {
-            let inbound = self.conns.get_mut(key).map(|conn| &mut conn.inbound);
-            if let Some(claim) = inbound.and_then(|inbound| inbound.claim.as_mut()) {
-                claim.granted = true;
-            }
-            self.wake(key);
-        }
-    }
-
     /// Releases all inbound memory that a closed connection holds or is waiting for.
     pub(super) fn release_inbound(&mut self, key: usize) {
+        let now = MonotonicClock::at(self.clock.us());
         let Some(conn) = self.conns.get_mut(key) else {
             return;
         };
@@ -499,13 +369,12 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         if std::mem::take(&mut inbound.counts) {
             self.memory.intake.count_holder(false);
         }
-        if std::mem::take(&mut inbound.held) {
-            self.memory.intake.release();
-        }
         if std::mem::take(&mut inbound.listed) {
             self.memory.waiting.retain(|other| *other != key);
         }
-        self.release_claim(key);
+        let status = InboundStatus::Unaffected;
+        self.memory.set_status(conn, &mut self.engine, status, now);
+        self.release_frame(key, now);
     }
 
     /// Reports the engine's buffer usage at the end of a loop iteration, and shrinks the engine's caches while memory
@@ -523,7 +392,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
 
     /// Applies a change of the memory limiter's state: updates buffer accounting and pool sizes, and wakes waiting connections. Returns
     /// whether the state had changed.
-    pub(super) fn follow_limiter(&mut self) -> bool {
+    pub(super) fn follow_limiter(&mut self, now: Now) -> bool {
         if !self.memory.listener.begin() {
             return false;
         }
@@ -535,7 +404,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 .set_accounting(self.memory.accounting.clone());
         }
         self.memory.size_pools(policy);
-        self.serve_pools();
+        self.serve_pools(now);
         if !policy.throttled {
             for key in std::mem::take(&mut self.memory.waiting) {
                 if let Some(conn) = self.conns.get_mut(key) {
@@ -553,7 +422,8 @@ impl PerCoreInboundMemory {
     fn buffer_limit(&self, conn: &Conn, free: usize) -> usize {
         // When memory is short, read only half of what a partly received frame may use without
         // reserving memory, because its buffer can be twice the size of the received bytes.
-        if conn.unauthenticated.is_none() && self.is_roomy() {
+        let has_room = self.pool.has_room(conn.inbound.speed, SMALL_FRAME as u64);
+        if conn.unauthenticated.is_none() && has_room {
             usize::MAX
         } else {
             free / 2

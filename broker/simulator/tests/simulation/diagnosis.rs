@@ -8,6 +8,7 @@ use vela_engine::admin::diagnosis::{
     WaitReason, WaitSeverity,
 };
 use vela_engine::admin::{AdminRequest, AdminResponse, BacklogQuotaKind, DispatchRateScope};
+use vela_engine::contract::InboundStatus;
 use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_proto::command_subscribe::SubType;
@@ -259,17 +260,20 @@ fn a_producer_that_does_not_read_its_receipts_is_told_so() {
 fn memory_and_a_full_disk_are_named() {
     let (mut world, topic, client) = setup(|_| {});
     let conn = world.conns[client.peer.0].id;
-    let hold = |world: &mut World, held| {
+    let hold = |world: &mut World, status| {
         let now = world.now;
-        world.engine_mut(0).held_by_memory(conn, held, now);
+        world.engine_mut(0).set_inbound_status(conn, status, now);
         world.advance(6000);
     };
-    hold(&mut world, true);
-    assert_eq!(
-        only(&mut world, &WaitReason::Memory).severity,
-        WaitSeverity::Stopped
-    );
-    hold(&mut world, false);
+    for (status, cause) in [
+        (InboundStatus::Throttled, WaitReason::Memory),
+        (InboundStatus::Waiting, WaitReason::FrameMemory),
+        (InboundStatus::Blocking, WaitReason::SlowFrame),
+    ] {
+        hold(&mut world, status);
+        assert_eq!(only(&mut world, &cause).severity, WaitSeverity::Stopped);
+    }
+    hold(&mut world, InboundStatus::Unaffected);
     assert_eq!(causes(&mut world), []);
     world.fill_disk(world.home(&topic).1);
     publish(&mut world, &client, 1, 1);

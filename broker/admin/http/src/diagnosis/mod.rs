@@ -373,7 +373,11 @@ impl DiagnosticFindingCollector {
             .sort_by_cached_key(|DiagnosisFinding { subject, wait }| {
                 let indirect = matches!(wait.cause, WaitReason::SharedConnection(_));
                 (
-                    wait.severity,
+                    // Thousands of silent frames can wait, and must not hide those that hold the memory.
+                    match wait.cause {
+                        WaitReason::FrameMemory => wait.severity.max(WaitSeverity::Waiting),
+                        _ => wait.severity,
+                    },
                     indirect,
                     by_magnitude(sentences::backlog(&wait.cause)),
                     subject.topic.as_ref().map(TopicName::shared),

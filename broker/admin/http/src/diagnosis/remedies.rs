@@ -9,6 +9,7 @@ use vela_engine::admin::diagnosis::{LimitConfigLevel, LimitUnit, WaitDiagnosis, 
 // waiting.
 const BACKLOG_QUOTA: &str =
     "producers are refused until that backlog is consumed or skipped, or the quota is raised";
+const FRAME_MEMORY: &str = "look for producers that are slow or silent in the middle of a message, or raise `maxMessagePublishBufferSizeInMB`";
 const MIGRATING: &str = "see why the replicators wait, or stop replicating to their targets";
 const NO_CONSUMER: &str = "start a consumer, or delete the subscription if it is not needed";
 const CONSUMER_UNACKED: &str = "acknowledge or skip down to half the limit, or raise `maxUnackedMessagesPerConsumer` or its policy";
@@ -27,6 +28,7 @@ pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
         WaitReason::Memory | WaitReason::PublishBuffer => {
             "send less at once, or raise `maxMessagePublishBufferSizeInMB`"
         }
+        WaitReason::FrameMemory => FRAME_MEMORY,
         WaitReason::PendingRequests => {
             "batch messages, or raise `maxPendingPublishRequestsPerConnection`"
         }
@@ -42,7 +44,7 @@ pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
         WaitReason::BrokerRate if bytes => "raise `brokerPublisherThrottlingMaxByteRate`",
         WaitReason::BrokerRate => "raise `brokerPublisherThrottlingMaxMessageRate`",
         WaitReason::SharedConnection(_) => "give it a client of its own, or raise that limit",
-        WaitReason::OutboundFull | WaitReason::DeliveryWindow => {
+        WaitReason::OutboundFull | WaitReason::DeliveryWindow | WaitReason::SlowFrame => {
             "check the client's process and the network"
         }
         WaitReason::OutputPool => {

@@ -117,6 +117,8 @@ pub(super) fn reason(cause: &WaitReason) -> &'static str {
     match cause {
         WaitReason::None => "none",
         WaitReason::Memory => "memory",
+        WaitReason::FrameMemory => "incomplete-messages",
+        WaitReason::SlowFrame => "slow-message",
         WaitReason::PendingRequests => "pending-requests",
         WaitReason::FairShare => "fair-share",
         WaitReason::PublishBuffer => "publish-buffer",
@@ -201,6 +203,10 @@ pub(super) fn subject_text(
     }
 }
 
+const FRAME_MEMORY: &str = "its message waits for memory that other incomplete messages hold";
+const SLOW_FRAME: &str =
+    "its client is slow or silent in the middle of a message, which holds memory that others need";
+
 /// Returns the clause that follows "because" in a finding's sentence.
 pub(super) fn cause(wait: &WaitDiagnosis) -> String {
     let used = wait.usage.map_or_else(String::new, used);
@@ -209,6 +215,8 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
     match &wait.cause {
         WaitReason::None => "nothing in the broker blocks it".into(),
         WaitReason::Memory => format!("the broker is short of memory for incoming messages{used}"),
+        WaitReason::FrameMemory => FRAME_MEMORY.into(),
+        WaitReason::SlowFrame => SLOW_FRAME.into(),
         WaitReason::PendingRequests => pending_requests(&used),
         WaitReason::FairShare => fair_share(&used),
         WaitReason::PublishBuffer => format!("the publish buffer of its core is full{used}"),

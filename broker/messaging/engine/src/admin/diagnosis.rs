@@ -286,6 +286,10 @@ pub enum WaitReason {
     None,
     /// Frames received from clients occupy too much memory, so the connection is not read.
     Memory,
+    /// The connection's incomplete frame waits for memory that other incomplete frames hold.
+    FrameMemory,
+    /// The connection's incomplete frame is slow or silent, and holds memory that others wait for.
+    SlowFrame,
     /// The connection has too many unanswered publishes.
     PendingRequests,
     /// The connection has more than its fair share of the bytes of unanswered SENDs, while other

@@ -9,6 +9,7 @@ use vela_limiter::Reason;
 use super::SessionThrottleState;
 use crate::admin::diagnosis::{LimitUsage, WaitDiagnosis, WaitReason};
 use crate::context::EngineContext;
+use crate::contract::InboundStatus;
 use crate::time::Now;
 
 /// Diagnosis treats repeated throttling for one cause as a single period, which ends once the
@@ -20,8 +21,16 @@ type ThrottlePredicate = fn(&SessionThrottleState) -> bool;
 
 /// The causes of throttling, each with its predicate. [`Reason::PendingBytes`] is split into three
 /// causes, because each has a different remedy.
-static KINDS: [(WaitReason, ThrottlePredicate); 10] = [
-    (WaitReason::Memory, |h| h.memory),
+static KINDS: [(WaitReason, ThrottlePredicate); 12] = [
+    (WaitReason::Memory, |h| {
+        h.inbound == InboundStatus::Throttled
+    }),
+    (WaitReason::FrameMemory, |h| {
+        h.inbound == InboundStatus::Waiting
+    }),
+    (WaitReason::SlowFrame, |h| {
+        h.inbound == InboundStatus::Blocking
+    }),
     (WaitReason::PendingRequests, |h| {
         h.is_held(Reason::PendingRequests)
     }),

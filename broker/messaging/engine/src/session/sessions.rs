@@ -15,6 +15,7 @@ use super::{ConnectionStage, Session, SessionConnection};
 use crate::admin::ClientConnectionInfo;
 use crate::admin::diagnosis::{ThrottledConnection, ThrottledConnectionPage};
 use crate::context::{ConnId, EngineContext};
+use crate::contract::InboundStatus;
 use crate::contract::SocketReadMode;
 use crate::keys::{KeyedSlab, SessionKey, SlabKey};
 use crate::message::{ClientSessionRef, ProducerOrConsumerRef, ShardAndCoreId};
@@ -259,10 +260,9 @@ impl PerCoreSessions {
         }
     }
 
-    /// The runtime stops reading a connection for lack of memory, or resumes.
-    pub(crate) fn held_by_memory(&mut self, conn_id: ConnId, held: bool, now: Now) {
+    pub(crate) fn set_inbound_status(&mut self, conn_id: ConnId, status: InboundStatus, now: Now) {
         if let Some(session) = self.get(conn_id) {
-            session.holds.memory = held;
+            session.holds.inbound = status;
             session.holds.record(now);
         }
     }

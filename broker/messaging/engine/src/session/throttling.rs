@@ -15,6 +15,7 @@ use super::lookup::MAX_LOOKUPS;
 use super::outbound::OutboundBackpressureState;
 use super::{ConnectionStage, PerCoreSessions, Session};
 use crate::context::{ConnId, EngineContext};
+use crate::contract::InboundStatus;
 use crate::contract::SocketReadMode;
 use crate::message::{ClientSessionRef, SendReceiptContext};
 use crate::settings::PublishThrottleMode;
@@ -37,8 +38,7 @@ pub(super) struct SessionThrottleState {
     /// The second in which the session last published.
     published: u32,
     pub(super) outbound: OutboundBackpressureState,
-    /// The runtime does not read the socket for lack of memory.
-    pub(super) memory: bool,
+    pub(super) inbound: InboundStatus,
     /// Whether the runtime has paused reading because the core's adaptive limit on unanswered SEND
     /// bytes is reached.
     pub(super) window: bool,

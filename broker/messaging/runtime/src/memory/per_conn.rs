@@ -1,22 +1,23 @@
 //! One connection's state in the accounting of the memory that received frames use.
 
 use super::super::conn::Conn;
-use super::super::contract::Now;
-use super::{FrameMemoryRequest, ThrottledFrameMemoryUsage};
+use super::super::contract::{InboundStatus, Now};
+use super::ThrottledFrameMemoryUsage;
+use super::admission::PooledFrame;
+use vela_limiter::SenderSpeed;
 
 /// One connection's state in the accounting of the memory that received frames use.
 #[derive(Debug, Default)]
 pub(crate) struct ConnInboundMemoryState {
-    /// The inbound memory reserved for the connection's incomplete frame.
-    pub(super) claim: Option<FrameMemoryRequest>,
-    /// Whether the connection has completed a frame that needed such a reservation.
-    pub(super) is_proven: bool,
+    /// The connection's incomplete frame, if it has asked a pool for memory.
+    pub(super) frame: Option<PooledFrame>,
+    pub(super) speed: SenderSpeed,
     /// Whether the connection is listed among those waiting for the memory limiter (`PerCoreInboundMemory::waiting`).
     pub(super) listed: bool,
     /// Whether the connection is counted among the connections that retain inbound bytes.
     pub(super) counts: bool,
-    /// Whether the connection is counted as paused for lack of memory.
-    pub(super) held: bool,
+    /// What the engine was last told.
+    pub(super) status: InboundStatus,
     /// The bytes of the incomplete frame that had arrived at the last check for stalled frames.
     pub(super) arrived: usize,
     /// The time in milliseconds at which a byte last arrived, or the broker was last unable to read the connection.
@@ -38,7 +39,20 @@ impl ConnInboundMemoryState {
     /// Returns whether the connection may move to another core: it has no inbound memory reserved, waits for no memory,
     /// and is not about to be dropped.
     pub(crate) fn may_move(&self) -> bool {
-        self.claim.is_none() && !self.listed && !self.held && !self.closing && self.paced.is_empty()
+        self.frame.is_none()
+            && !self.listed
+            && !self.is_held()
+            && !self.closing
+            && self.paced.is_empty()
+    }
+
+    /// Returns whether the connection is paused for lack of memory.
+    #[inline]
+    pub(super) fn is_held(&self) -> bool {
+        matches!(
+            self.status,
+            InboundStatus::Throttled | InboundStatus::Waiting
+        )
     }
 
     /// Records that bytes have arrived. Every byte restarts the frame timeout, including the first byte of a new frame.
@@ -53,7 +67,7 @@ impl Conn {
     #[inline]
     pub(super) fn frame_holds_pool_memory(&self, free: usize) -> bool {
         self.decoder.missing().is_some()
-            && (self.inbound.claim.is_some() || self.decoder.retained() > free)
+            && (self.inbound.frame.is_some() || self.decoder.retained() > free)
     }
 
     /// Returns the bytes of inbound memory that this connection keeps alive.

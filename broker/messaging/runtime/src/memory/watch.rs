@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering;
 
 use vela_limiter::Owner;
 
-use super::{PerCoreInboundMemory, UNAUTHENTICATED_POOL};
+use super::PerCoreInboundMemory;
+use super::admission::{FrameClaim, PooledFrame};
 use crate::conn::{Conn, ConnectionPhase, NextSocketReadTrigger};
 use crate::contract::{
-    ConnectionOutput, Now, PerCoreBrokerEngine, PerCoreStorageIo, SocketReadMode,
+    ConnectionOutput, InboundStatus, Now, PerCoreBrokerEngine, PerCoreStorageIo, SocketReadMode,
 };
 use crate::core::PerCoreEventLoop;
 use crate::reactor::SocketToken;
@@ -16,10 +17,9 @@ use crate::reactor::SocketToken;
 /// The period in milliseconds over which a partly received frame's arrival rate is measured while
 /// other connections wait for its memory. If the rate is too low, the connection is closed.
 const PATIENCE_MS: u64 = 2000;
-/// A connection is closed if its frame arrives below a minimum rate while other connections wait
-/// for memory. If only its own tenant is waiting, each such close halves that minimum rate for the
-/// memory pool, at most this many times.
-const HALVINGS: u8 = 4;
+/// While only its own tenant waits for memory, a frame may take this many times `frameTimeout`.
+/// Otherwise equally slow producers would get each other closed forever.
+const OWN_TENANT_FACTOR: u64 = 16;
 /// The interval between scans for stalled frames in milliseconds, the number of steps that a scan
 /// is split into, and the minimum number of connections per step.
 const WATCH_MS: u64 = 250;
@@ -47,25 +47,11 @@ pub(super) struct StalledConnectionScanner {
     /// The message payloads that the current scan of unsent output has already counted, since
     /// several connections may share one payload. See [`ConnectionOutput::memory`].
     payloads: BTreeSet<usize>,
-    /// For each memory pool for partly received frames of authenticated connections, the number of
-    /// connections that were closed for sending too slowly since a frame last arrived completely.
-    /// Capped at [`HALVINGS`].
-    evictions: [u8; UNAUTHENTICATED_POOL],
-}
-
-impl StalledConnectionScanner {
-    /// Records that a frame in memory pool `pool` has arrived completely, which resets the pool's
-    /// count of connections that were closed for sending too slowly.
-    pub(super) fn note_completed(&mut self, pool: u8) {
-        if let Some(evictions) = self.evictions.get_mut(usize::from(pool)) {
-            *evictions = 0;
-        }
-    }
 }
 
 /// The reason why a connection is closed because of its incomplete frame.
 #[derive(Debug, Clone, Copy)]
-enum FrameTimeoutReason {
+pub(super) enum FrameTimeoutReason {
     /// The frame made no progress for `frameTimeout`.
     Stood,
     /// The frame arrived too slowly while other connections waited for its memory.
@@ -91,8 +77,13 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// has stalled or whose peer has disconnected. Each call checks only some connections, so that
     /// many connections do not delay the core.
     pub(crate) fn watch_memory(&mut self, now: Now) {
+        // Every connection with an incomplete frame is in the list.
+        if self.memory.watch.list.is_empty() {
+            return;
+        }
+        self.serve_pools(now);
         let watch = &mut self.memory.watch;
-        if watch.list.is_empty() || now.ms < watch.due_ms {
+        if now.ms < watch.due_ms {
             return;
         }
         if watch.left == 0 {
@@ -159,7 +150,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             && (matches!(
                 conn.reading,
                 NextSocketReadTrigger::Held | NextSocketReadTrigger::Flooding
-            ) || conn.inbound.held
+            ) || conn.inbound.is_held()
                 || conn.write_blocked
                 || !conn.queue.is_empty()
                 || !conn.decoder.is_between_frames()
@@ -193,7 +184,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             let floods = conn.awaits_turn();
             let unread = mail_stuck
                 || floods
-                || conn.inbound.held
+                || conn.inbound.is_held()
                 || match rule {
                     SocketReadMode::Read => false,
                     SocketReadMode::Ahead => conn.may_hide_life(&self.engine, &self.memory),
@@ -202,9 +193,9 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             if unread {
                 self.engine.excused(id, now);
             }
-            let claim = conn.inbound.claim;
-            let waits = floods || conn.inbound.listed || claim.is_some_and(|claim| !claim.granted);
-            if stops || waits || conn.inbound.held || mail_stuck {
+            let claim = conn.inbound.frame.map(|frame| frame.claim);
+            let waits = floods || conn.inbound.listed || claim == Some(FrameClaim::Waiting);
+            if stops || waits || conn.inbound.is_held() || mail_stuck {
                 held.push(key);
             } else {
                 conn.inbound.left = false;
@@ -212,6 +203,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             if conn.decoder.is_between_frames() {
                 continue;
             }
+            self.memory.note_blocking(conn, &mut self.engine, now);
             // A peer that does not read its output causes the pause of its own reads. Keep checking
             // its incomplete frame for stalls, or it could block an inbound memory pool forever.
             let choked = stops && self.engine.is_choked(id);
@@ -239,7 +231,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         self.end_frames(&slow, FrameTimeoutReason::Slow);
     }
 
-    fn end_frames(&mut self, keys: &[usize], lag: FrameTimeoutReason) {
+    pub(super) fn end_frames(&mut self, keys: &[usize], lag: FrameTimeoutReason) {
         let Some(conn) = keys.first().and_then(|key| self.conns.get(*key)) else {
             return;
         };
@@ -299,10 +291,22 @@ impl Conn {
 }
 
 impl PerCoreInboundMemory {
-    /// Returns the time in milliseconds at which the next step of the scan for stalled frames is
-    /// due.
-    pub(crate) fn watch_due_ms(&self) -> Option<u64> {
-        (!self.watch.list.is_empty()).then_some(self.watch.due_ms)
+    /// Returns the time in milliseconds at which the scan for stalled frames or a pool has work.
+    pub(crate) fn watch_due_ms(&self, now_ms: u64) -> Option<u64> {
+        let scan = (!self.watch.list.is_empty()).then_some(self.watch.due_ms)?;
+        Some(self.pools_due_ms(now_ms).map_or(scan, |it| it.min(scan)))
+    }
+
+    /// Reports a frame whose arrival rate is being measured, because others have waited for its
+    /// memory since the previous scan.
+    fn note_blocking(&self, conn: &mut Conn, engine: &mut impl PerCoreBrokerEngine, now: Now) {
+        if !conn.inbound.is_held() {
+            let status = match conn.inbound.pace {
+                Some(_) => InboundStatus::Blocking,
+                None => InboundStatus::Unaffected,
+            };
+            self.set_status(conn, engine, status, now);
+        }
     }
 
     /// Returns whether partly received frames alone use so much memory that the memory limiter
@@ -316,7 +320,7 @@ impl PerCoreInboundMemory {
     /// Decides whether to close a connection whose incomplete frame has received no bytes for
     /// `still_ms` milliseconds, and returns the reason.
     fn judge(
-        &mut self,
+        &self,
         conn: &mut Conn,
         tenant: Owner,
         pressing: bool,
@@ -330,25 +334,11 @@ impl PerCoreInboundMemory {
         if still_ms >= self.intake.frame_timeout_ms {
             return Some(FrameTimeoutReason::Stood);
         }
-        let pool = conn
-            .inbound
-            .claim
-            .and_then(|claim| self.pools.get(usize::from(claim.pool)));
+        let pool = conn.inbound.frame.map(|frame| self.pool_of(frame));
         let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
         let (came, due) = self.shortfall(conn, wanted, now)?;
-        // Equally slow producers would get each other's connections closed forever. So while only
-        // their own tenant waits for memory, each close halves the rate below which a connection is
-        // closed.
         let is_internal = !pressing && pool.is_some_and(|it| it.waiting_of(tenant) == it.waiting());
-        if let Some(claim) = conn.inbound.claim.filter(|_| is_internal)
-            && let Some(evictions) = self.watch.evictions.get_mut(usize::from(claim.pool))
-        {
-            if came > due >> *evictions {
-                return None;
-            }
-            *evictions = HALVINGS.min(*evictions + 1);
-        }
-        Some(FrameTimeoutReason::Slow)
+        (!is_internal || came <= due / OWN_TENANT_FACTOR).then_some(FrameTimeoutReason::Slow)
     }
 
     /// Checks whether a partly received frame arrives too slowly to fill its reserved memory within
@@ -366,7 +356,7 @@ impl PerCoreInboundMemory {
         if now.ms.saturating_sub(since) < PATIENCE_MS {
             return None;
         }
-        let claimed = inbound.claim.map(|claim| claim.bytes);
+        let claimed = inbound.frame.map(PooledFrame::total);
         let holds = claimed.unwrap_or_else(|| conn.decoder.retained());
         let due = (holds as u64 * PATIENCE_MS / self.intake.frame_timeout_ms.max(1)).max(1);
         let came = inbound.arrived.saturating_sub(from) as u64;

@@ -560,35 +560,34 @@ fn a_frame_has_its_whole_size_at_once_only_well_within_a_limit() {
     }
 }
 
+/// Sends a frame from a thread of its own, because the broker may not read it for a while.
+fn send_later(client: &Client, frame: Vec<u8>) -> std::thread::JoinHandle<()> {
+    let mut stream = client.0.try_clone().unwrap();
+    std::thread::spawn(move || stream.write_all(&frame).unwrap())
+}
+
 #[test]
-fn a_stalled_frame_makes_room_for_one_that_comes() {
-    // The pool has space for exactly one frame of the maximum size.
-    let server = Server::with(1, 500, Server::intake(Mode::Auto, 10 << 20, 30_000));
-    let body = vec![3; 5 << 20];
-    let whole = encode(&[ECHO, 0], &body);
-    let mut stalled = server.connect();
-    stalled.0.write_all(&whole[..1 << 20]).unwrap();
-    eventually("it is read", || server.retained() >= 1 << 20);
-    let mut honest = server.connect();
-    let mut small = server.connect();
-    let writer = {
-        let mut stream = honest.0.try_clone().unwrap();
-        std::thread::spawn(move || stream.write_all(&whole))
-    };
-    let start = Instant::now();
-    while start.elapsed() < Duration::from_millis(500) {
-        small.call(ECHO, &[9; 60_000]);
+fn a_silent_frame_is_closed_only_for_one_that_needs_its_memory() {
+    // Each lane of the pool has space for one frame.
+    let server = Server::with(1, 500, Server::intake(Mode::Auto, 20 << 20, 30_000));
+    let body = vec![3; 4 << 20];
+    let whole = encode(&[ECHO, 0], &body).to_vec();
+    let mut silent = Vec::new();
+    for (sent, evicted) in [(3 << 20, 0), (6 << 20, 1)] {
+        let mut client = server.connect();
+        client.0.write_all(&whole[..3 << 20]).unwrap();
+        eventually("it is read", || server.retained() >= sent);
+        silent.push(client);
+        let mut honest = server.connect();
+        honest.call(ECHO, &[9; 60_000]);
+        assert_eq!(server.intake.closed(), (0, 0), "a small frame fits");
+        let mut honest = server.connect();
+        let writer = send_later(&honest, whole.clone());
+        assert!(honest.receive().1 == body);
+        writer.join().unwrap();
+        assert_eq!(server.intake.closed(), (0, evicted));
     }
-    let (closed, retained) = (server.intake.closed(), server.retained());
-    // Check this only if little time has passed, because the machine may have paused this test.
-    if start.elapsed() < Duration::from_millis(1500) {
-        assert_eq!(closed, (0, 0), "there is patience");
-        assert!(retained < 3 << 20, "one frame has the room");
-    }
-    assert!(honest.receive().1 == body);
-    writer.join().unwrap().unwrap();
-    assert_eq!(server.intake.closed(), (0, 1));
-    assert_eq!(stalled.0.read(&mut [0]).unwrap_or(0), 0, "closed");
+    drop(silent);
     eventually("no memory is held", || server.retained() == 0);
     server.stop();
 }
@@ -597,14 +596,17 @@ fn a_stalled_frame_makes_room_for_one_that_comes() {
 fn a_frame_makes_room_if_its_peer_does_not_read_and_not_if_the_disk_is_slow() {
     for (reason, evicted) in [(Reason::OutboundFull, 1), (Reason::PendingBytes, 0)] {
         let stage = Stage::with(Server::intake(Mode::Enabled, 10 << 20, 30_000));
-        let (mut held, other) = (stage.server.connect(), stage.server.connect());
+        let (mut held, mut other) = (stage.server.connect(), stage.server.connect());
         let whole = frame(KEEP, NONE, b'a', 4 << 20);
         held.0.write_all(&whole[..1 << 20]).unwrap();
         eventually("it is read", || stage.server.retained() >= 1 << 20);
         stage.script.lock().unwrap().holds.push(reason);
-        let mut stream = other.0.try_clone().unwrap();
-        let writer =
-            std::thread::spawn(move || stream.write_all(&frame(KEEP, NONE, b'b', 4 << 20)));
+        // A frame that pauses loses the express lane, and needs the memory of the first frame.
+        let mut begun = frame(KEEP, NONE, b'b', 4 << 20);
+        let rest = begun.split_off(100_000);
+        other.0.write_all(&begun).unwrap();
+        std::thread::sleep(Duration::from_millis(3 * vela_limiter::frames::TRIAL_MS));
+        let writer = send_later(&other, rest);
         if evicted == 0 {
             std::thread::sleep(Duration::from_secs(3));
             stage.delivers(b"");
@@ -612,7 +614,7 @@ fn a_frame_makes_room_if_its_peer_does_not_read_and_not_if_the_disk_is_slow() {
             stage.server.threads.post.wake(0);
         }
         stage.delivers(b"b");
-        writer.join().unwrap().unwrap();
+        writer.join().unwrap();
         assert_eq!(stage.server.intake.closed(), (0, evicted));
         stage.ends_empty(other);
     }

@@ -1,0 +1,175 @@
+//! Connects a core's sockets to its pools for incomplete frames, which decide who is admitted ([`FramePool`]).
+
+use vela_base::invariant::broken;
+use vela_limiter::{FramePool, FrameRequest, Lane, Owner};
+
+use super::PerCoreInboundMemory;
+use super::watch::FrameTimeoutReason;
+use crate::conn::{Conn, NextSocketReadTrigger};
+use crate::contract::{InboundStatus, Now, PerCoreBrokerEngine, PerCoreStorageIo};
+use crate::core::PerCoreEventLoop;
+
+/// What an incomplete frame has got from its pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FrameClaim {
+    Waiting,
+    Admitted(Lane),
+    /// The frame's trial has ended. It asks again before it is read.
+    Parked,
+}
+
+/// An incomplete frame that a pool knows.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PooledFrame {
+    pub(super) claim: FrameClaim,
+    /// Whether the connection was unauthenticated when the frame began.
+    is_unauthenticated: bool,
+    /// The announced size of the frame.
+    total: u32,
+}
+
+impl PooledFrame {
+    pub(super) fn total(self) -> usize {
+        self.total as usize
+    }
+}
+
+impl PerCoreInboundMemory {
+    pub(super) fn pool_of(&self, frame: PooledFrame) -> &FramePool<usize> {
+        match frame.is_unauthenticated {
+            true => &self.unauthenticated_pool,
+            false => &self.pool,
+        }
+    }
+
+    fn pool_mut(&mut self, is_unauthenticated: bool) -> &mut FramePool<usize> {
+        match is_unauthenticated {
+            true => &mut self.unauthenticated_pool,
+            false => &mut self.pool,
+        }
+    }
+
+    /// Asks for the memory of a connection's incomplete frame of `total` bytes, unless the frame
+    /// has it or waits for it.
+    pub(super) fn admit(
+        &mut self,
+        engine: &mut impl PerCoreBrokerEngine,
+        key: usize,
+        conn: &mut Conn,
+        total: usize,
+        now: Now,
+    ) -> FrameClaim {
+        let frame = conn.inbound.frame.get_or_insert(PooledFrame {
+            claim: FrameClaim::Parked,
+            is_unauthenticated: conn.unauthenticated.is_some(),
+            total: total as u32,
+        });
+        if frame.claim == FrameClaim::Parked {
+            let request = FrameRequest {
+                tenant: (conn.id).map_or(Owner::BROKER, |id| engine.publishing_tenant(id)),
+                speed: conn.inbound.speed,
+                bytes: total as u64,
+            };
+            let lane = (self.pool_mut(frame.is_unauthenticated)).request(key, request, now.ms);
+            frame.claim = lane.map_or(FrameClaim::Waiting, FrameClaim::Admitted);
+        }
+        frame.claim
+    }
+
+    /// Tells the engine and the counters how memory concerns a connection.
+    pub(super) fn set_status(
+        &self,
+        conn: &mut Conn,
+        engine: &mut impl PerCoreBrokerEngine,
+        status: InboundStatus,
+        now: Now,
+    ) {
+        let was_held = conn.inbound.is_held();
+        if std::mem::replace(&mut conn.inbound.status, status) == status {
+            return;
+        }
+        match (was_held, conn.inbound.is_held()) {
+            (false, true) => self.intake.hold(),
+            (true, false) => self.intake.release(),
+            _ => {}
+        }
+        if let Some(id) = conn.id {
+            engine.set_inbound_status(id, status, now);
+        }
+    }
+
+    /// Returns the time in milliseconds at which a pool ends a trial or evicts a frame.
+    pub(super) fn pools_due_ms(&self, now_ms: u64) -> Option<u64> {
+        let pools = [&self.pool, &self.unauthenticated_pool];
+        pools.iter().filter_map(|it| it.next_due_ms(now_ms)).min()
+    }
+}
+
+impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
+    /// Releases the memory of a frame that is complete or dropped.
+    pub(super) fn release_frame(&mut self, key: usize, now: Now) {
+        let Some(conn) = self.conns.get_mut(key) else {
+            return;
+        };
+        let Some(frame) = conn.inbound.frame.take() else {
+            return;
+        };
+        match (self.memory.pool_mut(frame.is_unauthenticated)).release(key, now.ms) {
+            Some(_) if frame.is_unauthenticated => {}
+            Some(speed) => conn.inbound.speed = speed,
+            None => broken!("a pool does not know the frame {frame:?}"),
+        }
+        if conn.inbound.status == InboundStatus::Blocking {
+            let status = InboundStatus::Unaffected;
+            self.memory.set_status(conn, &mut self.engine, status, now);
+        }
+        self.serve_pool(frame.is_unauthenticated, now);
+    }
+
+    /// Ends the trials that are over, closes the evicted frames, and wakes the connections whose frames are admitted.
+    pub(super) fn serve_pools(&mut self, now: Now) {
+        for is_unauthenticated in [false, true] {
+            let pool = self.memory.pool_mut(is_unauthenticated);
+            while let Some(key) = pool.next_expired(now.ms) {
+                match self.conns.get_mut(key) {
+                    Some(conn) => conn.park(key, pool),
+                    None => {
+                        broken!("a pool has a frame of the closed connection {key}");
+                        pool.release(key, now.ms);
+                    }
+                }
+            }
+            let evicted: Vec<usize> = std::iter::from_fn(|| pool.next_evicted(now.ms)).collect();
+            self.end_frames(&evicted, FrameTimeoutReason::Slow);
+            self.serve_pool(is_unauthenticated, now);
+        }
+    }
+
+    fn serve_pool(&mut self, is_unauthenticated: bool, now: Now) {
+        while let Some((key, lane)) =
+            (self.memory.pool_mut(is_unauthenticated)).next_admitted(now.ms)
+        {
+            if let Some(conn) = self.conns.get_mut(key)
+                && let Some(frame) = &mut conn.inbound.frame
+            {
+                frame.claim = FrameClaim::Admitted(lane);
+            }
+            self.wake(key);
+        }
+    }
+}
+
+impl Conn {
+    fn park(&mut self, key: usize, pool: &mut FramePool<usize>) {
+        // Bytes below a raised low-water mark do not count, because they do not wake the core.
+        let is_awaited = matches!(
+            self.reading,
+            NextSocketReadTrigger::Armed | NextSocketReadTrigger::Ticked
+        ) && (self.trickles() || !self.has_unread());
+        let silent_since_ms = is_awaited.then_some(self.inbound.moved_ms);
+        pool.park(key, self.decoder.retained() as u64, silent_since_ms);
+        if let Some(frame) = &mut self.inbound.frame {
+            frame.claim = FrameClaim::Parked;
+        }
+    }
+}
