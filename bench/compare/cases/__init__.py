@@ -20,6 +20,7 @@ CASES = {
     "retention": "disk use with retention; publish latency beside policies",
     "scrape": "a scrape of 100,000 topics, and publish latency beside it",
     "overload": "memory and latency under floods and abuse",
+    "under-overload": "Vela beside Pulsar under three overloads: a chart of memory and of a healthy client's waits",
     "idle-topics": "a million topics in 512 MiB: the start, idle CPU, a first publish, a scrape",
     "selectors": "the CPU time of selectors, beside delivering everything, and at rest",
     "holes": "30 million holes in acknowledgments in 128 MiB",

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import Protocol
 
 from harness.children import run
 from harness.polling import eventually
@@ -31,8 +32,21 @@ FILE_NODE, DIRECT_IO, BIG_WRITES, MAX_PAGES = 2, 1, 1 << 5, 1 << 22
 WRITE_MAX = 1 << 20
 
 
+class Medium(Protocol):
+    """What a served disk keeps its bytes on. `command` answers a line of `ServedDisk.tell`."""
+
+    size: int
+
+    def command(self, line: str) -> str: ...
+    def read(self, offset: int, size: int) -> bytes: ...
+    def write(self, offset: int, written: bytes) -> None: ...
+    def flush(self) -> None: ...
+
+
 class Platter:
     """The contents of the disk, and the fault that is due."""
+
+    size = SIZE
 
     def __init__(self, seed: int) -> None:
         self.data = bytearray(SIZE)
@@ -92,13 +106,13 @@ class Platter:
         self.cached.clear()
 
 
-def attributes(node: int) -> bytes:
+def attributes(node: int, file_size: int) -> bytes:
     """struct fuse_attr of the folder or of its one file."""
-    size, mode = (SIZE, 0o100600) if node == FILE_NODE else (0, 0o40700)
+    size, mode = (file_size, 0o100600) if node == FILE_NODE else (0, 0o40700)
     return struct.pack("<QQQ36xII12xI4x", node, size, size // SECTOR, mode, 1, 4096)
 
 
-def answer(platter: Platter, opcode: int, node: int, body: bytes) -> bytes:
+def answer(platter: Medium, opcode: int, node: int, body: bytes) -> bytes:
     """The reply to one request of the kernel. Raises OSError for an error."""
     if opcode in (READ, WRITE):
         offset, size = TRANSFER.unpack_from(body)
@@ -110,9 +124,9 @@ def answer(platter: Platter, opcode: int, node: int, body: bytes) -> bytes:
         platter.flush()
     replies = {
         INIT: struct.pack("<IIII4xI4xH34x", 7, 31, 0, BIG_WRITES | MAX_PAGES, WRITE_MAX, WRITE_MAX // 4096),
-        LOOKUP: struct.pack("<Q32x", FILE_NODE) + attributes(FILE_NODE),
-        GETATTR: bytes(16) + attributes(node),
-        SETATTR: bytes(16) + attributes(node),
+        LOOKUP: struct.pack("<Q32x", FILE_NODE) + attributes(FILE_NODE, platter.size),
+        GETATTR: bytes(16) + attributes(node, platter.size),
+        SETATTR: bytes(16) + attributes(node, platter.size),
         OPEN: struct.pack("<8xI4x", DIRECT_IO),
         STATFS: struct.pack("<40xIII28x", 4096, 255, 4096),
         FSYNC: b"",
@@ -124,9 +138,9 @@ def answer(platter: Platter, opcode: int, node: int, body: bytes) -> bytes:
     return replies[opcode]
 
 
-def serve(folder: str, seed: int) -> None:
+def serve(folder: str, platter: Medium) -> None:
     """Mounts the folder and serves it, with commands from standard input, until that ends."""
-    platter, fuse = Platter(seed), os.open("/dev/fuse", os.O_RDWR)
+    fuse = os.open("/dev/fuse", os.O_RDWR)
     options = f"fd={fuse},rootmode=40000,user_id=0,group_id=0".encode()
     if ctypes.CDLL(None, use_errno=True).mount(b"faulty", folder.encode(), b"fuse", 0, options):
         raise OSError(ctypes.get_errno(), "mount")
@@ -166,19 +180,17 @@ def is_mounted(device: str) -> bool:
     return False
 
 
-class FaultyDisk:
-    """An ext4 file system at `volume`, on a disk that `tell` gives the commands of `Platter.command`."""
+class ServedDisk:
+    """An ext4 file system at `volume`. The program `module` gets a folder and `arguments`, and calls `serve`."""
 
-    def __init__(self, folder: Path, seed: int, journal: bool) -> None:
+    def __init__(self, folder: Path, module: str, *arguments: object, journal: bool = True) -> None:
         self.served, self.volume, self.loop = folder / "fuse", folder / "volume", ""
-        #: What e2fsck printed at the last reboot.
-        self.last_check = ""
         self.served.mkdir()
         self.volume.mkdir()
-        command = [sys.executable, "-m", __name__, str(self.served), str(seed)]
+        command = [sys.executable, "-m", module, str(self.served), *map(str, arguments)]
         # In a group of its own, so that Ctrl-C does not end it before its disk is unmounted.
         self.server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, process_group=0,
-                                       env={**os.environ, "PYTHONPATH": str(ROOT / "tests/python")})
+                                       env={**os.environ, "PYTHONPATH": f"{ROOT / 'tests/python'}:{ROOT / 'bench'}"})
         self.reply()
         self.attach()
         features = "has_journal" if journal else "^has_journal"
@@ -214,6 +226,22 @@ class FaultyDisk:
             run("losetup", "--detach", self.loop)
             self.loop = ""
 
+    def close(self) -> None:
+        try:
+            self.detach()
+        finally:
+            self.server.communicate(timeout=60)
+            run("umount", "--lazy", self.served)
+
+
+class FaultyDisk(ServedDisk):
+    """A disk that `tell` gives the commands of `Platter.command`."""
+
+    def __init__(self, folder: Path, seed: int, journal: bool) -> None:
+        super().__init__(folder, __name__, seed, journal=journal)
+        #: What e2fsck printed at the last reboot.
+        self.last_check = ""
+
     def reboot(self) -> None:
         """Cuts the power if it is on, drops all that the kernel has cached, and checks and mounts the file system as a boot does."""
         self.tell("cut")
@@ -223,13 +251,6 @@ class FaultyDisk:
         self.last_check = run("e2fsck", "-f", "-y", self.loop, allowed=(0, 1))
         run("mount", self.loop, self.volume)
 
-    def close(self) -> None:
-        try:
-            self.detach()
-        finally:
-            self.server.communicate(timeout=60)
-            run("umount", "--lazy", self.served)
-
 
 if __name__ == "__main__":
-    serve(sys.argv[1], int(sys.argv[2]))
+    serve(sys.argv[1], Platter(int(sys.argv[2])))
