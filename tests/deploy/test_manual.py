@@ -20,7 +20,7 @@ CURRENT = [page for page in PAGES if page.name != "CHANGELOG.md"]
 FOREIGN = {
     "--auto-compaction-retention", "--basetemp", "--build-arg", "--bump-revision", "--cacert", "--path", "--quota-backend-bytes",
     "aggregatePublisherStatsByProducerName", "creationDate", "getBrokerPublishTime", "getIndex", "journalSyncData",
-    "maxConcurrentLookupRequest", "modificationDate", "serviceName", "shadowTopics", "subscriptionRolePrefix",
+    "maxConcurrentLookupRequest", "maxPendingAddRequestsPerThread", "modificationDate", "serviceName", "shadowTopics", "subscriptionRolePrefix",
     "tokenPublicAlg", "topicHashPositions", "--wipe-data",
 }
 #: Placeholders, parts of names, and files that only an image has.
