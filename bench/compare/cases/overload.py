@@ -187,7 +187,8 @@ def healthy_clients(target, options, most_seconds=MOST_SECONDS):
     if options.samples:
         print(*(f"    {wait}" for wait in longest_waits([healthy])), sep="\n")
     holds, evidence = judge([healthy], most_seconds)
-    options.checks[f"healthy clients are served: {evidence}"] = holds
+    claim = "healthy clients are served in time" if most_seconds < math.inf else "no healthy client is closed, and waits are not judged"
+    options.checks[f"{claim}: {evidence}"] = holds
 
 
 def overload(directory, options, mode, memory, buffers, limit, seconds, *extra, count=64, size=MIB, others=2000):
