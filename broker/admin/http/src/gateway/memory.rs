@@ -333,3 +333,31 @@ impl Drop for GatewayMemoryReservation {
         limiter.reconsider();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_parked_only_in_spare_memory() {
+        const BATCH: u64 = 1 << 20;
+        let broker = vela_limiter::Account::new(128 << 20);
+        let memory = Arc::new(vela_limiter::BufferMemory::new(0));
+        let limiter = MemoryLimiter::new(vela_limiter::Mode::Disabled, 0, memory);
+        let pool = GatewayMemoryPool::new(Arc::new(limiter), broker.clone());
+        let socket = GatewayRequestMemoryAccount::new(&pool, Owner::tenant("t"));
+        let mut batches = Vec::from_iter((0..75).map(|_| socket.force(BATCH as usize)));
+        batches.iter_mut().for_each(GatewayMemoryReservation::park);
+        // Three quarters of the 96 MiB at which memory is full.
+        assert_eq!(broker.held(Kind::Web), 72 * BATCH);
+        assert_eq!(socket.pooled().bytes as u64, 3 * BATCH);
+        batches.drain(..72);
+        batches.iter_mut().for_each(GatewayMemoryReservation::park);
+        assert_eq!(
+            (broker.held(Kind::Web), socket.pooled().bytes),
+            (3 * BATCH, 0)
+        );
+        drop(batches);
+        assert_eq!(broker.used(), 0);
+    }
+}
