@@ -20,8 +20,8 @@ CURRENT = [page for page in PAGES if page.name != "CHANGELOG.md"]
 FOREIGN = {
     "--auto-compaction-retention", "--basetemp", "--build-arg", "--bump-revision", "--cacert", "--path", "--quota-backend-bytes",
     "aggregatePublisherStatsByProducerName", "creationDate", "getBrokerPublishTime", "getIndex", "journalSyncData",
-    "maxConcurrentLookupRequest", "maxPendingAddRequestsPerThread", "modificationDate", "serviceName", "shadowTopics", "subscriptionRolePrefix",
-    "tokenPublicAlg", "topicHashPositions", "--wipe-data",
+    "maxConcurrentLookupRequest", "maxPendingAddRequestsPerThread", "modificationDate", "serviceName", "shadowTopics",
+    "subscriptionRolePrefix", "tokenPublicAlg", "topicHashPositions", "--wipe-data",
 }
 #: Placeholders, parts of names, and files that only an image has.
 NOT_LITERAL = re.compile(r".*/x\.rs|--.*-|--x-s3|backlogQuotaDefault|bin/apply-config-.*")
