@@ -391,18 +391,20 @@ impl<O: Copy + Ord> FramePool<O> {
         let fits = |it: &(O, &Frame)| self.express_shortage(it.1) == 0;
         let (owner, _) = match self.most_urgent(now_ms) {
             Some(urgent) => Some(urgent).filter(fits),
+            // Old requests would fill the lane with lagging frames, which the next urgent one evicts.
+            None if self.lagging_bytes > self.lane_limit / 8 => None,
             None => self.heads(&self.express_queue).find(fits),
         }?;
         Some(owner)
     }
 
     /// Returns the time of the next eviction and its frame, if evictions would admit the most urgent
-    /// request. A lagging frame still arrives, so it is evicted only if nothing else can end an
-    /// overdraft that keeps fast senders out.
+    /// request. A lagging frame still arrives, so it is evicted only if nothing else can make room
+    /// for a new frame.
     fn next_victim(&self, now_ms: u64) -> Option<(u64, O)> {
         let (rank, owner) = self.victims.first()?;
         let (_, frame) = self.most_urgent(now_ms)?;
-        let is_stuck = frame.is_fast() && self.trials.is_empty();
+        let is_stuck = frame.held == 0 && self.trials.is_empty();
         let evictable = self.silent_bytes + u64::from(is_stuck) * self.lagging_bytes;
         let shortage = self.express_shortage(frame);
         let due_ms = match rank {

@@ -324,12 +324,22 @@ proptest! {
         simulate(limit, &mut senders, 6000);
         // Senders that were fast and have become slow share the overdraft, and can keep it busy for seconds.
         prop_assert!(were_fast || senders[0].longest_ms < 1000, "{:?}", senders[0]);
-        // Only an overdraft gets an arriving frame evicted, and a sender needs a fast frame for each.
-        let is_borderline = |it: &Sender| (it.bytes / it.link * STEP_MS).abs_diff(TRIAL_MS) <= STEP_MS;
-        if !senders.iter().any(is_borderline) {
-            let mut arriving = senders.iter().filter(|it| it.stops_at == it.bytes);
-            prop_assert!(arriving.all(|it| it.closed <= 2 * u32::from(were_fast)));
+        // An evicted sender is recognized, and needs a fast frame before it can be evicted again.
+        for it in senders.iter().filter(|it| it.stops_at == it.bytes) {
+            prop_assert!(it.closed <= 1 + it.completed, "{it:?}");
         }
+    }
+
+    #[test]
+    fn a_new_connection_does_not_wait_for_slow_links(
+        limit in limits(), bytes in sizes(), begins_ms in 1500..4000_u64,
+        count in 1..200_u64, slow_bytes in sizes(), link in 125..2000_u64,
+    ) {
+        let mut senders = vec![Sender { reconnects: true, ..Sender::steady(bytes, FAST_LINK, begins_ms) }];
+        let slow_bytes = slow_bytes.max(200 * link);
+        senders.extend((1..=count).map(|it| Sender { rest_ms: 6000, ..Sender::steady(slow_bytes - it, link, 0) }));
+        simulate(limit, &mut senders, 6000);
+        prop_assert!(senders[0].longest_ms < 1000 && senders[0].closed == 0, "{:?}", senders[0]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub(super) use self::intake::SharedInboundMemoryState;
 use self::paced::ThrottledFrameMemoryUsage;
 pub(super) use self::per_conn::ConnInboundMemoryState;
 pub(super) use self::small_limit::small_limit;
-use self::watch::StalledConnectionScanner;
+use self::watch::{FrameTimeoutReason, StalledConnectionScanner};
 use super::clock::MonotonicClock;
 use super::conn::Conn;
 use super::contract::{
@@ -37,6 +37,7 @@ use super::core::PerCoreEventLoop;
 use super::post::CpuCoreMailboxes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use vela_base::invariant::broken;
 use vela_codec::{Accounting, IN_PLACE_MIN, PARTIAL_MIN, Sizes};
 use vela_limiter::{
     FramePool, Holder, Lane, Listener, MemoryLimiter, Mode, over_share, policy::State as Policy,
@@ -273,7 +274,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         if !wanted {
             return None;
         }
-        let throttled = self.memory.intake.limiter.is_throttled();
+        let throttled = self.memory.intake.is_throttled();
         let tight = ends_frame || throttled || self.memory.is_over_share(conn.retained());
         // Read only a little if the connection has just recovered from exceeding its publish rate limit, because new
         // frames will probably exceed the rate again.
@@ -357,6 +358,58 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
     }
 
+    /// Releases the memory of a frame that is complete or dropped.
+    fn release_frame(&mut self, key: usize, now: Now) {
+        let Some(conn) = self.conns.get_mut(key) else {
+            return;
+        };
+        let Some(frame) = conn.inbound.frame.take() else {
+            return;
+        };
+        match (self.memory.pool_mut(frame.is_unauthenticated)).release(key, now.ms) {
+            Some(_) if frame.is_unauthenticated => {}
+            Some(speed) => conn.inbound.speed = speed,
+            None => broken!("a pool does not know the frame {frame:?}"),
+        }
+        if conn.inbound.status == InboundStatus::Blocking {
+            let status = InboundStatus::Unaffected;
+            self.memory.set_status(conn, &mut self.engine, status, now);
+        }
+        self.serve_pool(frame.is_unauthenticated, now);
+    }
+
+    /// Ends the trials that are over, closes the evicted frames, and wakes the connections whose frames are admitted.
+    fn serve_pools(&mut self, now: Now) {
+        for is_unauthenticated in [false, true] {
+            let pool = self.memory.pool_mut(is_unauthenticated);
+            while let Some(key) = pool.next_expired(now.ms) {
+                match self.conns.get_mut(key) {
+                    Some(conn) => conn.park(key, pool),
+                    None => {
+                        broken!("a pool has a frame of the closed connection {key}");
+                        pool.release(key, now.ms);
+                    }
+                }
+            }
+            let evicted: Vec<usize> = std::iter::from_fn(|| pool.next_evicted(now.ms)).collect();
+            self.end_frames(&evicted, FrameTimeoutReason::Slow);
+            self.serve_pool(is_unauthenticated, now);
+        }
+    }
+
+    fn serve_pool(&mut self, is_unauthenticated: bool, now: Now) {
+        while let Some((key, lane)) =
+            (self.memory.pool_mut(is_unauthenticated)).next_admitted(now.ms)
+        {
+            if let Some(conn) = self.conns.get_mut(key)
+                && let Some(frame) = &mut conn.inbound.frame
+            {
+                frame.claim = FrameClaim::Admitted(lane);
+            }
+            self.wake(key);
+        }
+    }
+
     /// Releases all inbound memory that a closed connection holds or is waiting for.
     pub(super) fn release_inbound(&mut self, key: usize) {
         let now = MonotonicClock::at(self.clock.us());
@@ -381,7 +434,10 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// is short. The core that exceeds the buffer budget wakes the other cores, which do the same. Memory is thus
     /// released without polling, and a cache alone never keeps the memory limiter throttling.
     pub(super) fn settle_memory(&mut self) {
-        let (held, outbound) = (self.engine.buffer_memory(), self.memory.watch.outbound);
+        let (held, outbound) = (
+            self.engine.buffer_memory(),
+            self.memory.watch.found.outbound,
+        );
         self.memory.report(held, outbound);
         let excess = self.memory.intake.limiter.excess();
         if excess > 0 && held.cache > 0 {
@@ -405,7 +461,13 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
         self.memory.size_pools(policy);
         self.serve_pools(now);
-        if !policy.throttled {
+        self.wake_throttled();
+        true
+    }
+
+    /// Wakes the connections that wait for the memory limiter, if it lets them be read.
+    fn wake_throttled(&mut self) {
+        if !self.memory.intake.is_throttled() {
             for key in std::mem::take(&mut self.memory.waiting) {
                 if let Some(conn) = self.conns.get_mut(key) {
                     conn.inbound.listed = false;
@@ -413,7 +475,6 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 self.wake(key);
             }
         }
-        true
     }
 }
 

@@ -103,7 +103,7 @@ pub(super) struct GatewayRequestMemoryAccount {
 }
 
 /// Tracks since when one WebSocket or REST request has held each of its reservations in the shared
-/// memory pool, oldest first.
+/// memory pool.
 #[derive(Default)]
 struct GatewayReservationTracker {
     since: BTreeMap<u64, Instant>,
@@ -229,7 +229,7 @@ impl GatewayRequestMemoryAccount {
     pub(super) async fn overstayed(&self) {
         let most = Duration::from_secs(HOLD_SECONDS);
         loop {
-            let oldest = self.pooled().since.values().next().copied();
+            let oldest = self.pooled().since.values().min().copied();
             match oldest {
                 None => self.first_pooled.notified().await,
                 Some(since) if since.elapsed() < most => {
@@ -295,7 +295,8 @@ impl GatewayMemoryReservation {
     }
 
     /// Moves the bytes from the shared pool to the broker's memory account, because they wait for
-    /// the application and not for a transfer. Unless the account has room to spare, they stay in the pool.
+    /// the application and not for a transfer. Unless the account has room to spare, they stay in the pool,
+    /// and [`HOLD_SECONDS`] begins anew. So the caller must have passed on a message since its last call.
     pub(super) fn park(&mut self) {
         if self.pooled.is_some()
             && self.account.pool.broker.has_spare_room(self.bytes as u64)
@@ -308,6 +309,8 @@ impl GatewayMemoryReservation {
                 pooled: None,
                 parked: Some(charge),
             };
+        } else if let Some(key) = self.pooled {
+            self.account.pooled().since.insert(key, Instant::now());
         }
     }
 }
@@ -351,6 +354,9 @@ mod tests {
         // Three quarters of the 96 MiB at which memory is full.
         assert_eq!(broker.held(Kind::Web), 72 * BATCH);
         assert_eq!(socket.pooled().bytes as u64, 3 * BATCH);
+        let before = Instant::now();
+        batches.iter_mut().for_each(GatewayMemoryReservation::park);
+        assert!(socket.pooled().since.values().all(|since| *since >= before));
         batches.drain(..72);
         batches.iter_mut().for_each(GatewayMemoryReservation::park);
         assert_eq!(

@@ -1,13 +1,10 @@
 //! Connects a core's sockets to its pools for incomplete frames, which decide who is admitted ([`FramePool`]).
 
-use vela_base::invariant::broken;
 use vela_limiter::{FramePool, FrameRequest, Lane, Owner};
 
 use super::PerCoreInboundMemory;
-use super::watch::FrameTimeoutReason;
 use crate::conn::{Conn, NextSocketReadTrigger};
-use crate::contract::{InboundStatus, Now, PerCoreBrokerEngine, PerCoreStorageIo};
-use crate::core::PerCoreEventLoop;
+use crate::contract::{InboundStatus, Now, PerCoreBrokerEngine};
 
 /// What an incomplete frame has got from its pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +20,7 @@ pub(super) enum FrameClaim {
 pub(super) struct PooledFrame {
     pub(super) claim: FrameClaim,
     /// Whether the connection was unauthenticated when the frame began.
-    is_unauthenticated: bool,
+    pub(super) is_unauthenticated: bool,
     /// The announced size of the frame.
     total: u32,
 }
@@ -42,7 +39,7 @@ impl PerCoreInboundMemory {
         }
     }
 
-    fn pool_mut(&mut self, is_unauthenticated: bool) -> &mut FramePool<usize> {
+    pub(super) fn pool_mut(&mut self, is_unauthenticated: bool) -> &mut FramePool<usize> {
         match is_unauthenticated {
             true => &mut self.unauthenticated_pool,
             false => &mut self.pool,
@@ -105,62 +102,8 @@ impl PerCoreInboundMemory {
     }
 }
 
-impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
-    /// Releases the memory of a frame that is complete or dropped.
-    pub(super) fn release_frame(&mut self, key: usize, now: Now) {
-        let Some(conn) = self.conns.get_mut(key) else {
-            return;
-        };
-        let Some(frame) = conn.inbound.frame.take() else {
-            return;
-        };
-        match (self.memory.pool_mut(frame.is_unauthenticated)).release(key, now.ms) {
-            Some(_) if frame.is_unauthenticated => {}
-            Some(speed) => conn.inbound.speed = speed,
-            None => broken!("a pool does not know the frame {frame:?}"),
-        }
-        if conn.inbound.status == InboundStatus::Blocking {
-            let status = InboundStatus::Unaffected;
-            self.memory.set_status(conn, &mut self.engine, status, now);
-        }
-        self.serve_pool(frame.is_unauthenticated, now);
-    }
-
-    /// Ends the trials that are over, closes the evicted frames, and wakes the connections whose frames are admitted.
-    pub(super) fn serve_pools(&mut self, now: Now) {
-        for is_unauthenticated in [false, true] {
-            let pool = self.memory.pool_mut(is_unauthenticated);
-            while let Some(key) = pool.next_expired(now.ms) {
-                match self.conns.get_mut(key) {
-                    Some(conn) => conn.park(key, pool),
-                    None => {
-                        broken!("a pool has a frame of the closed connection {key}");
-                        pool.release(key, now.ms);
-                    }
-                }
-            }
-            let evicted: Vec<usize> = std::iter::from_fn(|| pool.next_evicted(now.ms)).collect();
-            self.end_frames(&evicted, FrameTimeoutReason::Slow);
-            self.serve_pool(is_unauthenticated, now);
-        }
-    }
-
-    fn serve_pool(&mut self, is_unauthenticated: bool, now: Now) {
-        while let Some((key, lane)) =
-            (self.memory.pool_mut(is_unauthenticated)).next_admitted(now.ms)
-        {
-            if let Some(conn) = self.conns.get_mut(key)
-                && let Some(frame) = &mut conn.inbound.frame
-            {
-                frame.claim = FrameClaim::Admitted(lane);
-            }
-            self.wake(key);
-        }
-    }
-}
-
 impl Conn {
-    fn park(&mut self, key: usize, pool: &mut FramePool<usize>) {
+    pub(super) fn park(&mut self, key: usize, pool: &mut FramePool<usize>) {
         // Bytes below a raised low-water mark do not count, because they do not wake the core.
         let is_awaited = matches!(
             self.reading,

@@ -21,6 +21,8 @@ pub(crate) struct SharedInboundMemoryState {
     pub(crate) frame_timeout_ms: u64,
     /// The number of connections that retain inbound bytes, across all cores.
     pub(super) holders: AtomicUsize,
+    /// The bytes of incomplete frames that are not admitted, across all cores, as of each core's last scan.
+    pub(super) unadmitted: AtomicU64,
     /// The number of connections closed because a partly received frame made no progress for
     /// `frameTimeout`.
     pub(super) stood: AtomicU64,
@@ -55,6 +57,7 @@ impl SharedInboundMemoryState {
             fairness,
             frame_timeout_ms,
             holders: AtomicUsize::new(0),
+            unadmitted: AtomicU64::new(0),
             stood: AtomicU64::new(0),
             evicted: AtomicU64::new(0),
             trickles: AtomicU64::new(0),
@@ -62,6 +65,17 @@ impl SharedInboundMemoryState {
             held: AtomicUsize::new(0),
             holds: AtomicU64::new(0),
             releases: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns whether reads must pause for the memory limiter, which throttles until half of its
+    /// limit is free. Frames that are not admitted do not count, because no pause frees their bytes.
+    #[inline]
+    pub(super) fn is_throttled(&self) -> bool {
+        self.limiter.is_throttled() && {
+            let unadmitted = self.unadmitted.load(Ordering::Relaxed);
+            let draining = self.limiter.retained().saturating_sub(unadmitted);
+            draining > self.limiter.limit().unsigned_abs() / 2
         }
     }
 

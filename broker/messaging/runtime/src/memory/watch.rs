@@ -38,15 +38,22 @@ pub(super) struct StalledConnectionScanner {
     left: usize,
     due_ms: u64,
     pass_ms: u64,
-    /// The bytes of partly received frames, and of unsent output, that the current scan of the
-    /// connections has found so far.
-    seen: (u64, usize),
-    /// The bytes of incomplete frames and of unsent output that the last complete scan found.
-    unfinished: u64,
-    pub(super) outbound: usize,
+    /// What the current scan has found so far, and what the last complete scan found.
+    seen: ScannedBytes,
+    pub(super) found: ScannedBytes,
     /// The message payloads that the current scan of unsent output has already counted, since
     /// several connections may share one payload. See [`ConnectionOutput::memory`].
     payloads: BTreeSet<usize>,
+}
+
+/// The memory that the scanned connections hold.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct ScannedBytes {
+    /// The bytes of incomplete frames, and the part of them whose frames wait or are parked.
+    unfinished: u64,
+    unadmitted: u64,
+    /// The bytes of unsent output.
+    pub(super) outbound: usize,
 }
 
 /// The reason why a connection is closed because of its incomplete frame.
@@ -115,10 +122,16 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             let seen = std::mem::take(&mut watch.seen);
             // If no connection is left to scan, the totals are zero, because the connections
             // counted were just closed or drained.
-            (watch.unfinished, watch.outbound) = match watch.list.is_empty() {
-                true => (0, 0),
+            let found = match watch.list.is_empty() {
+                true => ScannedBytes::default(),
                 false => seen,
             };
+            let before = std::mem::replace(&mut watch.found, found);
+            let change = found.unadmitted.wrapping_sub(before.unadmitted);
+            (self.memory.intake.unadmitted).fetch_add(change, Ordering::Relaxed);
+            if self.memory.intake.limiter.is_throttled() {
+                self.wake_throttled();
+            }
         }
     }
 
@@ -175,10 +188,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             else {
                 continue;
             };
-            let watch = &mut self.memory.watch;
-            watch.seen.0 += conn.decoder.retained() as u64;
-            let output = self.engine.output(id);
-            watch.seen.1 += output.map_or(0, |it| it.memory(&mut watch.payloads));
+            self.memory.watch.count(conn, self.engine.output(id));
             let rule = self.engine.read_rule(id);
             let stops = rule != SocketReadMode::Read;
             let floods = conn.awaits_turn();
@@ -275,6 +285,19 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     }
 }
 
+impl StalledConnectionScanner {
+    fn count(&mut self, conn: &Conn, output: Option<&mut impl ConnectionOutput>) {
+        let retained = conn.decoder.retained() as u64;
+        self.seen.unfinished += retained;
+        if let Some(FrameClaim::Waiting | FrameClaim::Parked) =
+            conn.inbound.frame.map(|it| it.claim)
+        {
+            self.seen.unadmitted += retained;
+        }
+        self.seen.outbound += output.map_or(0, |it| it.memory(&mut self.payloads));
+    }
+}
+
 impl Conn {
     /// Returns whether the broker may have missed a keep-alive command from a rate-limited
     /// connection. The command may be in or after a partly received frame, behind a queued frame
@@ -313,7 +336,11 @@ impl PerCoreInboundMemory {
     /// would pause reads forever.
     fn is_pressed_by_frames(&self) -> bool {
         let policy = self.intake.limiter.state();
-        let unfinished = self.watch.unfinished.saturating_mul(self.cores.into());
+        let unfinished = self
+            .watch
+            .found
+            .unfinished
+            .saturating_mul(self.cores.into());
         policy.throttled && unfinished >= u64::try_from(policy.limit).unwrap_or(0) / 4
     }
 

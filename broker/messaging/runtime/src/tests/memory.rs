@@ -647,3 +647,19 @@ fn a_frame_that_a_rate_holds_takes_no_memory_while_there_is_none() {
     drop(other);
     stage.ends_empty(held);
 }
+
+#[test]
+fn frames_that_wait_for_admission_do_not_keep_other_connections_unread() {
+    let server = Server::with(1, 500, Server::intake(Mode::Enabled, 40 << 20, 30_000));
+    let whole = encode(&[ECHO, 0], &vec![3; 5 << 20]);
+    let mut silent: Vec<Client> = (0..200).map(|_| server.connect()).collect();
+    for client in &mut silent {
+        client.0.write_all(&whole[..10_000]).unwrap();
+    }
+    eventually("they wait", || server.intake.held() >= 190);
+    server.intake.limiter.set_limit(1 << 20);
+    assert!(server.intake.limiter.is_throttled());
+    server.connect().call(ECHO, b"here");
+    assert!(server.intake.held() >= 150, "most still wait");
+    server.stop();
+}

@@ -144,8 +144,9 @@ impl WebSocketConsumer {
         socket: &WebSocketConnection,
     ) -> Result<Infallible, WebSocketCloseReason> {
         let (mut entry, mut incomplete) = (None::<InFlightEntryGuard>, Vec::new());
+        let mut is_parked = false;
         loop {
-            if !self.credit().is_left(Instant::now()) {
+            if !self.credit().is_left(Instant::now()) && !std::mem::replace(&mut is_parked, true) {
                 let charge = entry.as_mut().and_then(|it| it.charge.as_mut());
                 (charge.into_iter().chain(&mut incomplete))
                     .for_each(GatewayMemoryReservation::park);
@@ -168,6 +169,7 @@ impl WebSocketConsumer {
             };
             self.release_incomplete(&mut incomplete);
             self.pass_on(socket, &message).await?;
+            is_parked = false;
             let id = message.id();
             self.check_bookkeeping(ack_set_bytes(id))?;
             // Release an entry's memory after its last message, even if flow control does not allow
