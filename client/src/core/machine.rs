@@ -339,17 +339,20 @@ impl<S: Ticket> Machine<S> {
         let mut producers: Vec<_> = self.producers.keys().copied().collect();
         producers.sort_unstable();
         for producer in producers {
-            self.fail_producer(producer, error.clone());
+            let error = self.closing_error(ConnectionRequester::Producer(producer));
+            self.fail_producer(producer, error);
         }
         let mut consumers: Vec<_> = self.consumers.keys().copied().collect();
         consumers.sort_unstable();
         for consumer in consumers {
-            self.fail_consumer(consumer, error.clone());
+            let error = self.closing_error(ConnectionRequester::Consumer(consumer));
+            self.fail_consumer(consumer, error);
         }
         let mut calls: Vec<_> = self.calls.keys().copied().collect();
         calls.sort_unstable();
         for call in calls {
-            self.answer(call, Err(error.clone()));
+            let error = self.closing_error(ConnectionRequester::Call(call));
+            self.answer(call, Err(error));
         }
         self.watches.clear();
         let mut conns: Vec<_> = self.conns.keys().copied().collect();

@@ -285,6 +285,17 @@ impl<S: Ticket> Machine<S> {
         self.arm_way(owner);
     }
 
+    /// Returns the error with which the client's close ends `owner`. A client with a single
+    /// connection closes when the broker refuses that connection, and must not hide the reason.
+    pub(super) fn closing_error(&mut self, owner: ConnectionRequester) -> Error {
+        let is_single = self.single_connection;
+        let opening = self.way(owner).filter(|way| is_single && !way.established);
+        match opening.and_then(|way| way.last_error.take()) {
+            Some(refusal @ Error::Broker { .. }) => refusal,
+            _ => Error::Closed("the client"),
+        }
+    }
+
     /// Fails a producer, consumer, topic list watcher, scalable topic layout watcher or request
     /// permanently.
     pub(super) fn give_up(&mut self, owner: ConnectionRequester, error: Error) {

@@ -154,6 +154,12 @@ impl WebSocketConsumer {
             tokio::select! {
                 biased;
                 () = self.wait_for_credit() => {}
+                // The internal client can hand out an entry's messages before its guard.
+                passed = self.gate.next(), if entry.is_none() => {
+                    self.take_entry(entry.insert(passed), &mut incomplete)?;
+                    is_parked = false;
+                    continue;
+                }
                 () = tokio::time::sleep(INCOMPLETE_CHECK), if !incomplete.is_empty() => {
                     self.release_incomplete(&mut incomplete);
                     continue;
@@ -197,19 +203,22 @@ impl WebSocketConsumer {
             *entry = None;
             tokio::select! {
                 biased;
-                passed = self.gate.next() => {
-                    let passed = entry.insert(passed);
-                    incomplete.extend(passed.begun.take());
-                    if let Some(bytes) = passed.uuid_bytes {
-                        self.check_bookkeeping(2 * bytes)?;
-                    }
-                }
+                passed = self.gate.next() => self.take_entry(entry.insert(passed), incomplete)?,
                 // This branch completes when the consumer has been closed.
                 message = self.consumer.receive() => return Ok(message?),
                 () = tokio::time::sleep(INCOMPLETE_CHECK), if !incomplete.is_empty() => {}
             }
             self.release_incomplete(incomplete);
         }
+    }
+
+    fn take_entry(
+        &self,
+        entry: &mut InFlightEntryGuard,
+        incomplete: &mut Vec<GatewayMemoryReservation>,
+    ) -> Result<(), WebSocketCloseReason> {
+        incomplete.extend(entry.begun.take());
+        (entry.uuid_bytes).map_or(Ok(()), |bytes| self.check_bookkeeping(2 * bytes))
     }
 
     /// Releases the memory of chunked messages that the internal Pulsar client has completed or
