@@ -19,6 +19,9 @@ const POOL_DIVISOR: u64 = 8;
 /// Bytes that each WebSocket or REST request may use outside the shared memory pool, so that small
 /// messages keep flowing while large messages wait.
 const OWN_BYTES: usize = 64 << 10;
+/// Twice the size of the official clients' default batches. A socket may keep such a batch for its
+/// application until memory is full, and a larger one only while memory has room to spare.
+const USUAL_BATCH_BYTES: usize = 256 << 10;
 /// Seconds that a WebSocket may keep one message in the shared memory pool while other messages
 /// wait for space. After that, the WebSocket is closed.
 const HOLD_SECONDS: u64 = 5;
@@ -295,11 +298,12 @@ impl GatewayMemoryReservation {
     }
 
     /// Moves the bytes from the shared pool to the broker's memory account, because they wait for
-    /// the application and not for a transfer. Unless the account has room to spare, they stay in the pool,
+    /// the application and not for a transfer. If the account has no room, they stay in the pool,
     /// and [`HOLD_SECONDS`] begins anew. So the caller must have passed on a message since its last call.
     pub(super) fn park(&mut self) {
         if self.pooled.is_some()
-            && self.account.pool.broker.has_spare_room(self.bytes as u64)
+            && (self.bytes <= USUAL_BATCH_BYTES
+                || self.account.pool.broker.has_spare_room(self.bytes as u64))
             && let Ok(charge) = self.account.reserve(self.bytes)
         {
             *self = Self {
@@ -342,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_parked_only_in_spare_memory() {
+    fn large_batches_are_parked_only_in_spare_memory() {
         const BATCH: u64 = 1 << 20;
         let broker = vela_limiter::Account::new(128 << 20);
         let memory = Arc::new(vela_limiter::BufferMemory::new(0));
@@ -354,6 +358,10 @@ mod tests {
         // Three quarters of the 96 MiB at which memory is full.
         assert_eq!(broker.held(Kind::Web), 72 * BATCH);
         assert_eq!(socket.pooled().bytes as u64, 3 * BATCH);
+        let mut usual = socket.force(128 << 10);
+        usual.park();
+        assert!(usual.parked.is_some());
+        drop(usual);
         let before = Instant::now();
         batches.iter_mut().for_each(GatewayMemoryReservation::park);
         assert!(socket.pooled().since.values().all(|since| *since >= before));
