@@ -150,8 +150,10 @@ def queued_bytes(sockets: str, port: int) -> int:
     """By the text of /proc/net/tcp: the unsent and unread bytes in the connections of a server's port."""
     rows = (line.split(None, 5) for line in sockets.splitlines()[1:])
     listening = "0A"
-    return sum(int(queue, 16) for _, local, _, state, queues, _ in rows if local.endswith(f":{port:04X}") and state != listening
-               for queue in queues.split(":"))
+    # The kernel repeats rows if the table changes while it is read.
+    by_connection = {(local, remote): queues for _, local, remote, state, queues, _ in rows
+                     if local.endswith(f":{port:04X}") and state != listening}
+    return sum(int(queue, 16) for queues in by_connection.values() for queue in queues.split(":"))
 
 
 def memory_mib(broker: BrokerProcess) -> float:
