@@ -306,8 +306,10 @@ impl<O: Copy + Ord> FramePool<O> {
     #[inline]
     #[must_use]
     pub fn has_room(&self, speed: SenderSpeed, bytes: u64) -> bool {
+        let is_fast = speed == SenderSpeed::Fast;
+        let is_next = is_fast || speed == SenderSpeed::Unknown && self.express_queue.len() == 0;
         self.main_has_room(bytes)
-            || speed == SenderSpeed::Fast && self.express_bytes <= self.express_room(bytes, true)
+            || is_next && self.express_bytes <= self.express_room(bytes, is_fast)
     }
 
     /// Returns the number of frames that wait for memory.

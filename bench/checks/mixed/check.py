@@ -29,6 +29,7 @@ import shutil
 import tempfile
 import time
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from compare import options
@@ -71,6 +72,7 @@ def read_options(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seed", type=int, nargs="+", help="these seeds, instead of --count")
     parser.add_argument("--count", type=options.positive, default=10, help="how many consecutive seeds")
     parser.add_argument("--first", type=int, help="the first of them, instead of a fresh one")
+    parser.add_argument("--no-offenders", action="store_true", help="run only the applications beside the healthy clients")
     parser.add_argument("--show", action="store_true", help="print the installations, and run nothing")
     parser.add_argument("--logs", type=Path, help="keep each seed's logs and a timeline of its memory below this directory")
     parser.add_argument("--time-scale", type=options.positive, default=1,
@@ -86,12 +88,13 @@ def main(arguments: list[str]) -> int:
     args = read_options(arguments)
     first = random.randrange(10**9) if args.first is None else args.first
     seeds = args.seed or range(first, first + args.count)
+    installations = [replace(each, offenders=()) if args.no_offenders else each for each in map(draw, seeds)]
     if args.show:
-        print(*map(draw, seeds), sep="\n")
+        print(*installations, sep="\n")
         return 0
     allow_open_files(12_000)
     broken: dict[str, list[int]] = {}
-    for installation in map(draw, seeds):
+    for installation in installations:
         print(installation, flush=True)
         began = time.monotonic()
         for rule, verdict in judge(installation, args).items():

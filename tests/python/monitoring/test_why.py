@@ -68,8 +68,8 @@ def test_connections_that_wait_for_memory_are_listed_by_address(why, make_broker
         connection.connect()
     for connection in connections:
         connection.write((4 << 20).to_bytes(4) + (16).to_bytes(4) + bytes(40_000))
-    said = eventually(lambda: [line for line in why(url=broker.admin).splitlines() if "memory for incoming" in line])
-    assert said[0].startswith("The connection from 127.0.0.1:") and "limit 1.0 MiB" in said[0]
+    said = eventually(lambda: [line for line in why(url=broker.admin).splitlines() if "waits for memory that other incomplete" in line])
+    assert said[0].startswith("The connection from 127.0.0.1:") and "maxMessagePublishBufferSizeInMB" in said[0]
     for connection in connections:
         connection.close()
     broker.kill()

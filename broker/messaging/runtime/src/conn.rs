@@ -174,7 +174,7 @@ impl Conn {
             portion: ConnReadQuota::default(),
             queue: LazyBoxedCollection::default(),
             queued_roots: 0,
-            inbound: ConnInboundMemoryState::default(),
+            inbound: ConnInboundMemoryState::new(accepted.is_internal),
             trickle: SlowFrameArrivalDetector::default(),
             write_blocked: false,
             receiving: false,

@@ -296,6 +296,7 @@ impl<M: Send + 'static> ConnectionAcceptor<M> {
                 local,
                 ticket,
                 tls: None,
+                is_internal: false,
             };
             if !self.pass_to_core(listener, accepted, stop)? {
                 return Ok(false);

@@ -38,6 +38,8 @@ pub(super) struct AcceptedSocket {
     pub(super) pending: Option<unauthenticated::UnauthenticatedConnPermit>,
     /// The TLS session, which is set once the handshake has completed.
     pub(super) tls: Option<Box<TlsSession>>,
+    /// Whether the peer is another thread of this broker.
+    pub(super) is_internal: bool,
 }
 
 /// The queues and status of one core that other threads can access. Every loop iteration writes

@@ -277,6 +277,7 @@ impl InProcessBrokerConnector {
             ticket,
             pending: None,
             tls: None,
+            is_internal: true,
         };
         match self.post.send_socket(self.post.least_loaded(), accepted) {
             Ok(()) => Ok(near),

@@ -41,12 +41,12 @@ fn a_publish_buffer_below_single_messages_is_named() {
     for part in [
         "WARN",
         "maxMessagePublishBufferSizeInMB is 3 MiB",
-        "set it to 7 or more",
+        "set it to 16 or more",
     ] {
         assert!(text.contains(part), "{text}");
     }
     let mut enough =
-        Running::start(broker(dir.path()).args(["--max-message-publish-buffer-size-in-mb", "7"]));
+        Running::start(broker(dir.path()).args(["--max-message-publish-buffer-size-in-mb", "16"]));
     enough.signal(Signal::TERM);
     enough.child.wait().unwrap();
     let text = enough.errors();

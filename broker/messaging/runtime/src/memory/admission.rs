@@ -109,7 +109,8 @@ impl Conn {
             self.reading,
             NextSocketReadTrigger::Armed | NextSocketReadTrigger::Ticked
         ) && (self.trickles() || !self.has_unread());
-        let silent_since_ms = is_awaited.then_some(self.inbound.moved_ms);
+        let is_blamed = is_awaited && !self.inbound.is_internal;
+        let silent_since_ms = is_blamed.then_some(self.inbound.moved_ms);
         pool.park(key, self.decoder.retained() as u64, silent_since_ms);
         if let Some(frame) = &mut self.inbound.frame {
             frame.claim = FrameClaim::Parked;

@@ -12,6 +12,8 @@ pub(crate) struct ConnInboundMemoryState {
     /// The connection's incomplete frame, if it has asked a pool for memory.
     pub(super) frame: Option<PooledFrame>,
     pub(super) speed: SenderSpeed,
+    /// Whether the peer is another thread of this broker, whose pauses are not its client's fault.
+    pub(super) is_internal: bool,
     /// Whether the connection is listed among those waiting for the memory limiter (`PerCoreInboundMemory::waiting`).
     pub(super) listed: bool,
     /// Whether the connection is counted among the connections that retain inbound bytes.
@@ -36,6 +38,13 @@ pub(crate) struct ConnInboundMemoryState {
 }
 
 impl ConnInboundMemoryState {
+    pub(crate) fn new(is_internal: bool) -> Self {
+        Self {
+            is_internal,
+            ..Self::default()
+        }
+    }
+
     /// Returns whether the connection may move to another core: it has no inbound memory reserved, waits for no memory,
     /// and is not about to be dropped.
     pub(crate) fn may_move(&self) -> bool {

@@ -58,6 +58,7 @@ fn connect(core: &mut PerCoreEventLoop<Echo, NoStorage>, post: &EchoPost) -> Cli
         socket: Arc::new(socket),
         pending: None,
         tls: None,
+        is_internal: false,
         peer,
         local: peer,
         ticket,
