@@ -656,10 +656,10 @@ fn frames_that_wait_for_admission_do_not_keep_other_connections_unread() {
     for client in &mut silent {
         client.0.write_all(&whole[..10_000]).unwrap();
     }
-    eventually("they wait", || server.intake.held() >= 190);
+    eventually("they are read", || server.retained() >= 200 * 8000);
     server.intake.limiter.set_limit(1 << 20);
     assert!(server.intake.limiter.is_throttled());
     server.connect().call(ECHO, b"here");
-    assert!(server.intake.held() >= 150, "most still wait");
+    assert!(server.connections() >= 150, "most still wait");
     server.stop();
 }
