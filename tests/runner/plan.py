@@ -110,9 +110,9 @@ FULL = [
                TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance", AFTER_LIST),
     Step("faults", "vela-bench notices each fault between it and the broker",
          pytest("bench/tests/test_faults.py"), Kind.TIMED, "faults"),
-    Step("mixed", "memory, disk and healthy clients in three drawn installations, with a kill, a start and a check",
-         " && ".join(f'tests/isolation/run scripts/overload mixed --seed {seeds} --time-scale 25 --patience 120 --logs "$REPORTS"'
-                     for seeds in ("15 49", "459 --no-offenders")),
+    Step("mixed", "memory, disk and healthy clients in four drawn installations with every offender, a kill, a start and a check",
+         'tests/isolation/run scripts/overload mixed --seed 15 49 231 --time-scale 25 --patience 120 --logs "$REPORTS" && '
+         'tests/isolation/run scripts/overload mixed --seed 459 --no-offenders --time-scale 25 --patience 120 --logs "$REPORTS"',
          Kind.TIMED, "compare"),
     Step("some-applications", "three random applications that have found lost messages",
          f"{APPLICATIONS} --site single --seed 3 11 15", Kind.TIMED, "applications", (*AFTER_DOWNLOADS, "compile")),
