@@ -24,6 +24,8 @@ const HEAD: usize = 8;
 /// Maximum number of bytes per read by the gateway's internal client. That client's receive buffer
 /// adapts to the read size, so this keeps the buffer small.
 const READ_MAX: usize = 8 << 10;
+/// The bytes of an entry that are read from the core between two reports of progress.
+const PIECE: usize = 128 << 10;
 /// Interval at which the gateway's internal client, while blocked by flow control, signals to its
 /// core (engine thread) that it is still alive.
 const STALL_SIGNAL: Duration = Duration::from_secs(1);
@@ -156,6 +158,9 @@ impl EntryFlowController {
         entry: &EntryMemoryEstimator<'_>,
     ) -> Option<InFlightEntryGuard> {
         passed.uuid_bytes = entry.uuid_bytes();
+        if passed.uuid_bytes.is_some() {
+            self.incomplete.note_moved(bytes);
+        }
         let (begun, completed, expanded) = (entry.begun(), entry.completed(), entry.expanded());
         if begun + completed + expanded > 0 {
             // Release the entry's reservation in the gateway's memory pool first. WebSockets that
@@ -288,13 +293,13 @@ async fn next_frame(
         );
         // Only a MESSAGE frame has data after its command. Other frames bypass flow control.
         if rest <= command {
-            return Ok((read_rest(source, head, rest).await?, None));
+            return Ok((read_rest(source, gate, head, rest).await?, None));
         }
         let Some(passed) = gate.admit(rest).await else {
             tokio::io::copy(&mut source.take(rest as u64), &mut tokio::io::sink()).await?;
             continue;
         };
-        let frame = read_rest(source, head, rest).await?;
+        let frame = read_rest(source, gate, head, rest).await?;
         let passed = match frame
             .get(HEAD + command..)
             .and_then(EntryMemoryEstimator::of)
@@ -310,12 +315,15 @@ async fn next_frame(
 
 async fn read_rest(
     source: &mut BrokerConnectionReader,
+    gate: &EntryFlowController,
     head: u64,
     rest: usize,
 ) -> io::Result<Bytes> {
     let mut frame = vec![0; HEAD + rest];
     let (start, end) = frame.split_at_mut(HEAD);
     start.copy_from_slice(&head.to_be_bytes());
-    source.read_exact(end).await?;
+    for piece in end.chunks_mut(PIECE) {
+        gate.account.note_moved(source.read_exact(piece).await?);
+    }
     Ok(frame.into())
 }

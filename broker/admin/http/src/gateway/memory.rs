@@ -2,7 +2,7 @@
 //! reserved before a message is read, and counts as broker buffer memory until the message has been
 //! passed on.
 
-use std::collections::BTreeMap;
+use super::door::Door;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -12,9 +12,9 @@ use vela_limiter::{
 };
 
 /// The size of each gateway memory pool is `bufferMemory` at startup divided by this number.
-/// Messages wait for space in arrival order. A message larger than the pool is admitted alone.
-/// Tenants that use little memory can bypass the queue by using an extra reserve of half the pool's
-/// size.
+/// A message larger than the pool is admitted alone. Tenants that use little memory can bypass the
+/// queue by using an extra reserve of half the pool's size, which admits a message of up to the
+/// pool's size alone.
 const POOL_DIVISOR: u64 = 8;
 /// Bytes that each WebSocket or REST request may use outside the shared memory pool, so that small
 /// messages keep flowing while large messages wait.
@@ -22,9 +22,10 @@ const OWN_BYTES: usize = 64 << 10;
 /// Twice the size of the official clients' default batches. A socket may keep such a batch for its
 /// application until memory is full, and a larger one only while memory has room to spare.
 const USUAL_BATCH_BYTES: usize = 256 << 10;
-/// Seconds that a WebSocket may keep one message in the shared memory pool while other messages
-/// wait for space. After that, the WebSocket is closed.
+/// While other messages wait for a pool, a WebSocket is closed unless it transfers or releases
+/// `1 / HOLD_PARTS` of what it holds there in this many seconds.
 const HOLD_SECONDS: u64 = 5;
+const HOLD_PARTS: usize = 6;
 /// Seconds that a message larger than the gateway's memory pool waits for free broker memory. After
 /// that, its WebSocket is closed.
 const ROOM_SECONDS: u64 = 5;
@@ -37,6 +38,8 @@ pub(super) const SEND_OVERHEAD: usize = 1024;
 #[derive(Clone)]
 pub(super) struct GatewayMemoryPool {
     limit: MemoryLimit,
+    /// Only the message in the door waits for `limit`.
+    door: Arc<Door>,
     /// Extra memory that is used while `limit` is exhausted, only by tenants that hold less than
     /// their fair share.
     reserve: MemoryLimit,
@@ -63,6 +66,7 @@ impl GatewayMemoryPool {
         };
         Self {
             limit: MemoryLimit::new(size),
+            door: Arc::default(),
             reserve: MemoryLimit::new(size / 2),
             shares: Arc::new(Mutex::new(Shares::new(0, size + size / 2))),
             broker,
@@ -80,6 +84,11 @@ impl GatewayMemoryPool {
     /// pool's extra reserve.
     fn weight(&self, bytes: usize) -> u64 {
         self.limit.limit().min(bytes as u64)
+    }
+
+    async fn wait_in_turn(&self, bytes: u64) -> Reservation {
+        let _place = self.door.enter().await;
+        self.limit.reserve(bytes).await
     }
 
     /// Waits for space in the extra reserve for tenants that use little memory, bypassing the main
@@ -105,12 +114,13 @@ pub(super) struct GatewayRequestMemoryAccount {
     first_pooled: Notify,
 }
 
-/// Tracks since when one WebSocket or REST request has held each of its reservations in the shared
-/// memory pool.
+/// What one WebSocket or REST request holds in the shared memory pool, and how fast it moves.
 #[derive(Default)]
 struct GatewayReservationTracker {
-    since: BTreeMap<u64, Instant>,
-    next: u64,
+    /// The start of the current period of [`HOLD_SECONDS`], while the socket holds anything.
+    since: Option<Instant>,
+    /// The bytes that were transferred or released in that period.
+    moved: usize,
     /// Total size in bytes of the socket's reservations in the shared memory pool.
     bytes: usize,
     /// The exclusive permit to exceed the memory pool's capacity, kept until the socket has
@@ -118,13 +128,26 @@ struct GatewayReservationTracker {
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
+impl GatewayReservationTracker {
+    fn note_moved(&mut self, bytes: usize) {
+        self.moved += bytes;
+        if self.moved >= self.bytes / HOLD_PARTS {
+            self.begin_period();
+        }
+    }
+
+    fn begin_period(&mut self) {
+        (self.since, self.moved) = ((self.bytes > 0).then(Instant::now), 0);
+    }
+}
+
 /// A charge of gateway memory, which is released when this value is dropped.
 pub(super) struct GatewayMemoryReservation {
     account: Arc<GatewayRequestMemoryAccount>,
     bytes: usize,
     _reservation: Option<Reservation>,
-    /// The key in [`GatewayReservationTracker::since`], if the bytes are from the shared memory pool.
-    pooled: Option<u64>,
+    /// Whether the bytes are from the shared memory pool.
+    is_pooled: bool,
     /// The charge that has taken the place of buffer memory; see [`Self::park`].
     parked: Option<vela_limiter::Charge>,
 }
@@ -145,9 +168,9 @@ impl GatewayRequestMemoryAccount {
     pub(super) async fn admit(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
         tokio::select! {
             biased;
-            own = self.own.reserve(bytes as u64), if bytes <= OWN_BYTES => self.charge(bytes, Some(own), None),
-            pooled = self.pool.limit.reserve(bytes as u64) => self.charge_pooled(bytes, pooled),
-            spare = self.pool.overtake(self.owner, bytes as u64), if bytes as u64 <= self.pool.reserve.limit() => {
+            own = self.own.reserve(bytes as u64), if bytes <= OWN_BYTES => self.charge(bytes, Some(own), false),
+            pooled = self.pool.wait_in_turn(bytes as u64) => self.charge_pooled(bytes, pooled),
+            spare = self.pool.overtake(self.owner, bytes as u64), if bytes as u64 <= self.pool.limit.limit() => {
                 self.charge_pooled(bytes, spare)
             }
         }
@@ -217,23 +240,28 @@ impl GatewayRequestMemoryAccount {
     /// Charges bytes that are already allocated, even if that exceeds the memory pool's capacity.
     pub(super) fn force(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
         match (bytes <= OWN_BYTES).then(|| self.own.try_reserve(bytes as u64)) {
-            Some(Ok(own)) => self.charge(bytes, Some(own), None),
+            Some(Ok(own)) => self.charge(bytes, Some(own), false),
             _ => self.charge_pooled(bytes, self.pool.limit.force_reserve(bytes as u64)),
         }
     }
 
     /// Counts `bytes` as broker buffer memory, without taking them from the gateway's memory pool.
     pub(super) fn count(self: &Arc<Self>, bytes: usize) -> GatewayMemoryReservation {
-        self.charge(bytes, None, None)
+        self.charge(bytes, None, false)
     }
 
-    /// Waits until this WebSocket has held pool memory for [`HOLD_SECONDS`] while other messages
-    /// are waiting for the pool.
+    /// Records that `bytes` of this WebSocket's messages have been read or written.
+    pub(super) fn note_moved(&self, bytes: usize) {
+        self.pooled().note_moved(bytes);
+    }
+
+    /// Waits until this WebSocket has been too slow for [`HOLD_SECONDS`] while other messages are
+    /// waiting for the pool.
     pub(super) async fn overstayed(&self) {
         let most = Duration::from_secs(HOLD_SECONDS);
         loop {
-            let oldest = self.pooled().since.values().min().copied();
-            match oldest {
+            let since = self.pooled().since;
+            match since {
                 None => self.first_pooled.notified().await,
                 Some(since) if since.elapsed() < most => {
                     tokio::time::sleep_until(since + most).await
@@ -256,16 +284,14 @@ impl GatewayRequestMemoryAccount {
         reservation: Reservation,
     ) -> GatewayMemoryReservation {
         let mut pooled = self.pooled();
-        if pooled.since.is_empty() {
-            self.first_pooled.notify_one();
-        }
-        let key = pooled.next;
-        pooled.next += 1;
         let weight = self.pool.weight(pooled.bytes + bytes) - self.pool.weight(pooled.bytes);
         self.pool.shares().take(&self.owner, weight);
         pooled.bytes += bytes;
-        pooled.since.insert(key, Instant::now());
-        self.charge(bytes, Some(reservation), Some(key))
+        if pooled.since.is_none() {
+            pooled.begin_period();
+            self.first_pooled.notify_one();
+        }
+        self.charge(bytes, Some(reservation), true)
     }
 
     /// Charges `bytes` as outbound buffer memory. Published messages also count as outbound,
@@ -275,7 +301,7 @@ impl GatewayRequestMemoryAccount {
         self: &Arc<Self>,
         bytes: usize,
         reservation: Option<Reservation>,
-        pooled: Option<u64>,
+        is_pooled: bool,
     ) -> GatewayMemoryReservation {
         self.pool
             .limiter
@@ -286,7 +312,7 @@ impl GatewayRequestMemoryAccount {
             account: Arc::clone(self),
             bytes,
             _reservation: reservation,
-            pooled,
+            is_pooled,
             parked: None,
         }
     }
@@ -301,7 +327,7 @@ impl GatewayMemoryReservation {
     /// the application and not for a transfer. If the account has no room, they stay in the pool,
     /// and [`HOLD_SECONDS`] begins anew. So the caller must have passed on a message since its last call.
     pub(super) fn park(&mut self) {
-        if self.pooled.is_some()
+        if self.is_pooled
             && (self.bytes <= USUAL_BATCH_BYTES
                 || self.account.pool.broker.has_spare_room(self.bytes as u64))
             && let Ok(charge) = self.account.reserve(self.bytes)
@@ -310,11 +336,11 @@ impl GatewayMemoryReservation {
                 account: Arc::clone(&self.account),
                 bytes: self.bytes,
                 _reservation: None,
-                pooled: None,
+                is_pooled: false,
                 parked: Some(charge),
             };
-        } else if let Some(key) = self.pooled {
-            self.account.pooled().since.insert(key, Instant::now());
+        } else if self.is_pooled {
+            self.account.pooled().begin_period();
         }
     }
 }
@@ -324,14 +350,14 @@ impl Drop for GatewayMemoryReservation {
         if self.parked.is_some() {
             return;
         }
-        if let Some(key) = self.pooled {
+        if self.is_pooled {
             let mut pooled = self.account.pooled();
-            pooled.since.remove(&key);
             pooled.bytes -= self.bytes;
+            pooled.note_moved(self.bytes);
             let GatewayRequestMemoryAccount { pool, owner, .. } = &*self.account;
             let weight = pool.weight(pooled.bytes + self.bytes) - pool.weight(pooled.bytes);
             pool.shares().give_back(owner, weight);
-            if pooled.since.is_empty() {
+            if pooled.bytes == 0 {
                 pooled.overdraft = None;
             }
         }
@@ -344,14 +370,45 @@ impl Drop for GatewayMemoryReservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
+
+    /// The pool has 8 MiB.
+    fn pool() -> GatewayMemoryPool {
+        let memory = Arc::new(vela_limiter::BufferMemory::new(0));
+        let limiter = MemoryLimiter::new(vela_limiter::Mode::Disabled, 0, memory);
+        GatewayMemoryPool::new(Arc::new(limiter), vela_limiter::Account::new(128 << 20))
+    }
+
+    #[test]
+    fn the_period_of_a_socket_restarts_with_each_sixth_of_its_bytes() {
+        let socket = GatewayRequestMemoryAccount::new(&pool(), Owner::tenant("t"));
+        let message = socket.force(6 << 20);
+        let long_ago = Instant::now().checked_sub(Duration::from_secs(HOLD_SECONDS));
+        socket.pooled().since = long_ago;
+        socket.note_moved((1 << 20) - 1);
+        let next = socket.force(1 << 20);
+        assert_eq!(socket.pooled().since, long_ago);
+        socket.note_moved(1 << 18);
+        assert!(socket.pooled().since > long_ago);
+        drop((message, next));
+        assert_eq!(socket.pooled().since, None);
+    }
+
+    #[tokio::test]
+    async fn another_tenant_passes_with_a_message_of_the_largest_default_size() {
+        let pool = pool();
+        let [greedy, quiet] = ["greedy", "quiet"]
+            .map(|tenant| GatewayRequestMemoryAccount::new(&pool, Owner::tenant(tenant)));
+        let _held = greedy.admit(5 << 20).await;
+        assert!(greedy.admit(5 << 20).now_or_never().is_none());
+        assert!(quiet.admit(5 << 20).now_or_never().is_some());
+    }
 
     #[test]
     fn large_batches_are_parked_only_in_spare_memory() {
         const BATCH: u64 = 1 << 20;
-        let broker = vela_limiter::Account::new(128 << 20);
-        let memory = Arc::new(vela_limiter::BufferMemory::new(0));
-        let limiter = MemoryLimiter::new(vela_limiter::Mode::Disabled, 0, memory);
-        let pool = GatewayMemoryPool::new(Arc::new(limiter), broker.clone());
+        let pool = pool();
+        let broker = pool.broker.clone();
         let socket = GatewayRequestMemoryAccount::new(&pool, Owner::tenant("t"));
         let mut batches = Vec::from_iter((0..75).map(|_| socket.force(BATCH as usize)));
         batches.iter_mut().for_each(GatewayMemoryReservation::park);
@@ -364,7 +421,7 @@ mod tests {
         drop(usual);
         let before = Instant::now();
         batches.iter_mut().for_each(GatewayMemoryReservation::park);
-        assert!(socket.pooled().since.values().all(|since| *since >= before));
+        assert!(socket.pooled().since >= Some(before));
         batches.drain(..72);
         batches.iter_mut().for_each(GatewayMemoryReservation::park);
         assert_eq!(

@@ -6,6 +6,7 @@
 //! and address, so the engine applies its usual permissions and limits. In a cluster, the client
 //! has one more such connection to each other broker whose topics it uses.
 
+mod door;
 mod fields;
 mod intake;
 mod memory;

@@ -9,7 +9,7 @@ use super::wire::{self, DELIVERY_END, WebSocketMessageId};
 use crate::gateway::InternalPulsarClient;
 use crate::gateway::fields::JsonRequestFields;
 use crate::gateway::intake::{EntryFlowController, InFlightEntryGuard};
-use crate::gateway::memory::GatewayMemoryReservation;
+use crate::gateway::memory::{GatewayMemoryReservation, GatewayRequestMemoryAccount};
 use bytes::Bytes;
 use serde_json::json;
 use std::convert::Infallible;
@@ -80,6 +80,18 @@ impl WebSocketConsumerCommand {
             }
             _ => Self::Ack(id(&mut fields)?),
         })
+    }
+}
+
+/// Reports how much of a payload has been taken for writing to the socket.
+struct ProgressReader<'a, R> {
+    payload: R,
+    account: &'a GatewayRequestMemoryAccount,
+}
+
+impl<R: Read> Read for ProgressReader<'_, R> {
+    fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
+        (self.payload.read(into)).inspect(|bytes| self.account.note_moved(*bytes))
     }
 }
 
@@ -260,8 +272,12 @@ impl WebSocketConsumer {
             Some(stream) => (stream.reader()?, stream.size()),
             None => (Box::new(&**message.payload()), message.payload().len()),
         };
+        let reader = ProgressReader {
+            payload: payload.0,
+            account: &self.gate.account,
+        };
         socket
-            .send_with_base64(&start, payload, DELIVERY_END)
+            .send_with_base64(&start, (reader, payload.1), DELIVERY_END)
             .await?;
         if self.is_reader {
             self.consumer.ack_cumulative(message).await?;

@@ -117,8 +117,9 @@ impl<R: AsyncRead + Unpin> WebSocketFrameReader<R> {
         into.reserve_exact(len);
         let mut rest = (&mut self.stream).take(len as u64);
         while rest.limit() > 0 {
-            if rest.read_buf(into).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+            match rest.read_buf(into).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                read => self.account.note_moved(read),
             }
         }
         unmask(into.split_at_mut(start).1, mask);
