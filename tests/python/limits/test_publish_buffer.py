@@ -105,8 +105,25 @@ class TestBytes:
         eventually(lambda: len(set(operations(broker))) == 1, lambda: operations(broker))
         eventually(lambda: broker.metric("pulsar_broker_publish_in_progress_buffer_memory_throttled") == 0)
 
+    def test_of_floods_wait_in_their_sockets_and_hold_no_other_connection(self, slow_broker, storage, load_on, topic):
+        """One message of each flood would exceed the limit that holds every connection."""
+        broker = slow_broker("--max-message-publish-buffer-size-in-mb", "8")
+        floods, quiet = [load_on(broker, topic) for _ in range(12)], load_on(broker, topic + "-quiet")
+        storage.stop()
+        for flood in floods:
+            flood.publish([1], 2, size=MIB, together=1)
+        stays(1, lambda: broker.metric("vela_messages_in_total"))
+        quiet.publish([1], 3)
+        stays(4, lambda: broker.metric("vela_messages_in_total"))
+        assert "fair-share" in broker.http("/admin/v2/brokers/why")
+        storage.go_on()
+        quiet.wait_for(3)
+        for flood in floods:
+            flood.wait_for(2)
+            assert flood.ids() == [0, 1]
+
     def test_without_a_limit_hold_nobody(self, slow_broker, storage, load_on, topic):
-        broker = slow_broker("--max-message-publish-buffer-size-in-mb", "-1")
+        broker = slow_broker("--max-message-publish-buffer-size-in-mb", "-1", "--memory-fairness", "off")
         load = load_on(broker, topic)
         storage.stop()
         load.publish([1], 10, size=MIB, together=1)
@@ -118,7 +135,7 @@ class TestBytes:
         assert broker.throttled(BYTES) == (0, 0)
 
     def test_are_let_go_at_once_when_the_limit_goes(self, slow_broker, storage, load_on, topic):
-        broker = slow_broker("--max-message-publish-buffer-size-in-mb", "1")
+        broker = slow_broker("--max-message-publish-buffer-size-in-mb", "1", "--memory-fairness", "off")
         load = load_on(broker, topic)
         storage.stop()
         load.publish([1], 4, size=MIB, together=1)

@@ -88,7 +88,7 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
 
     /// Share inbound memory fairly. From 75 % of maxMessagePublishBufferSizeInMB, connections that
     /// retain more than their share are paused first. When several connections publish, each is
-    /// limited to its share of a core's unconfirmed bytes. In a cluster, connections that send
+    /// limited to its share of a core's unconfirmed bytes. Connections that send
     /// faster than messages can be stored are also throttled.
     memory_fairness: Switch = Switch::On,
     "memoryFairness";

@@ -353,10 +353,10 @@ impl EngineContext {
     }
 
     /// Returns the state of the publish window, the adaptive limit on this core's unanswered SEND
-    /// bytes. It exists only in a cluster with `memoryFairness` enabled.
+    /// bytes. It exists only with `memoryFairness` enabled.
     #[inline]
     pub(super) fn publish_window(&self) -> Option<InFlightPublishStats> {
-        (self.cluster.is_some() && self.settings.memory_fairness).then(|| InFlightPublishStats {
+        (self.settings.memory_fairness).then(|| InFlightPublishStats {
             is_full: self.pending_bytes >= self.window.size(),
             burst: self.window.burst() as usize,
         })

@@ -186,10 +186,8 @@ impl PerCoreBrokerEngine for Engine {
         self.run_messages(now);
         self.sessions.send_watcher_updates(&mut self.cx, now);
         let waits = self.sessions.next_turn(&mut self.cx, now);
-        if self.cx.cluster.is_some() {
-            let (unanswered, limit) = (self.cx.pending_bytes, self.cx.pending_bytes_limit);
-            self.cx.window.end_turn(unanswered, limit, now.ms);
-        }
+        let (unanswered, limit) = (self.cx.pending_bytes, self.cx.pending_bytes_limit);
+        self.cx.window.end_turn(unanswered, limit, now.ms);
         let has_work = self.host.end_turn(&mut self.cx, now);
         self.work += std::mem::take(&mut self.cx.work) - std::mem::take(&mut self.cx.size_work);
         has_work || waits || self.schemas.has_paused() || !self.cx.local.is_empty()

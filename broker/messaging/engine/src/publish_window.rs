@@ -1,9 +1,9 @@
 //! Limits the bytes of SENDs that may wait for their receipts on a core, so that a high-volume
 //! producer does not delay other connections.
 //!
-//! Each connection gets an equal *share* of a fixed budget, which is sufficient for a local disk.
-//! The speed of object storage is unknown, so in a cluster the high-volume connections also share
-//! one adaptive *window*, whose size follows the receipt latency.
+//! Each connection gets an equal *share* of a fixed budget. A share always admits one frame, however
+//! large, and the speed of the storage is unknown. So the high-volume connections also share one
+//! adaptive *window*, whose size follows the receipt latency.
 
 use crate::time::Now;
 

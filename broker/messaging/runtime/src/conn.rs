@@ -2,6 +2,7 @@
 
 use super::connection_limits::ConnectionLimitPermit;
 use super::contract::{ConnId, Now, PerCoreBrokerEngine};
+use super::floods::FloodHistory;
 use super::memory::{ConnInboundMemoryState, SocketReadBuffer};
 use super::pace::ConnFrameArrivalPattern;
 use super::portion::{ConnReadQuota, READ_BUDGET};
@@ -77,6 +78,7 @@ pub(super) struct Conn {
     pub(super) decoder: FrameDecoder,
     /// Limits how much is read from this connection before other connections are served.
     pub(super) portion: ConnReadQuota,
+    pub(super) flood: FloodHistory,
     /// Decoded frames that the engine has not accepted yet. Holds at most the frames of one read.
     pub(super) queue: LazyBoxedCollection<VecDeque<Frame>>,
     /// The receive buffer memory that the queued frames keep alive, in bytes.
@@ -172,6 +174,7 @@ impl Conn {
             peeked: 0,
             decoder: FrameDecoder::new(max_frame),
             portion: ConnReadQuota::default(),
+            flood: FloodHistory::default(),
             queue: LazyBoxedCollection::default(),
             queued_roots: 0,
             inbound: ConnInboundMemoryState::new(accepted.is_internal),

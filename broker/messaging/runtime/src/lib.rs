@@ -24,6 +24,7 @@ mod cores;
 mod disk;
 mod dynamic;
 mod error;
+mod floods;
 mod gauge;
 mod grace;
 mod hosts;

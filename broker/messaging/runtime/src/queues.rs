@@ -1,6 +1,7 @@
 //! A core's work queues of connections that are waiting to be read, flushed or closed.
 
 use super::contract::ConnId;
+use super::floods::FloodQueue;
 use super::reactor::SocketToken;
 use std::collections::VecDeque;
 
@@ -19,9 +20,7 @@ pub(super) struct ConnWorkQueues {
     pub(super) due_unauthenticated: VecDeque<SocketToken>,
     /// Readable connections in the middle of a large frame. Only a few are read per loop iteration.
     pub(super) due_bulk: VecDeque<SocketToken>,
-    /// High-volume publishers, which are read round-robin while the core is below its limit on the
-    /// bytes of SENDs without a receipt.
-    pub(super) floods: VecDeque<SocketToken>,
+    pub(super) floods: FloodQueue,
     /// The connections to read at the next tick of the periodic timer that batches small reads.
     pub(super) ticked: Vec<usize>,
     /// The connections to read once the core has delivered the messages that are waiting for

@@ -129,10 +129,11 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         true
     }
 
-    fn feed_resumed(&mut self, key: usize, now: Now) {
+    pub(super) fn feed_resumed(&mut self, key: usize, now: Now) {
         if let Some(conn) = self.conns.get_mut(key)
             && std::mem::take(&mut conn.resumed)
         {
+            conn.flood.note_turn(now);
             self.feed(key, now);
             self.wake(key);
         }
@@ -154,7 +155,6 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
         let mut due = std::mem::take(&mut self.queues.due);
-        let has_window = self.engine.window().is_some();
         let (until_us, mut served) = (self.clock.us() + STRETCH_US, 0);
         for &key in &due {
             if served > 0 && self.clock.us() >= until_us {
@@ -181,8 +181,11 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             // Mark the connection as paused until the read decides otherwise: reserving memory for
             // the read may wake it, and only paused connections can be woken.
             conn.reading = NextSocketReadTrigger::Held;
+            if conn.decoder.is_between_frames() {
+                conn.flood.begin_frame(now);
+            }
             let is_alone = conn.large_reads || conn.tls.is_some();
-            if has_window && self.queue_if_flooding(key, now) {
+            if self.queue_if_flooding(key, now) {
                 continue;
             }
             if is_alone {
@@ -245,71 +248,6 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             conn.reading = NextSocketReadTrigger::Held;
             if !self.queue_if_flooding(key, now) {
                 self.read_unbatched(key, fair, now);
-            }
-        }
-    }
-
-    /// Returns the number of unread bytes from which a connection counts as a high-volume publisher
-    /// and must wait. Returns `None` unless the core has reached its limit on the bytes of SENDs
-    /// without a receipt, or other connections are already waiting.
-    fn flood_size(&self) -> Option<usize> {
-        let window = self.engine.window()?;
-        (window.is_full || !self.queues.floods.is_empty()).then_some(window.burst)
-    }
-
-    /// Queues a high-volume publisher to wait until the core is below its limit on unanswered SEND
-    /// bytes, leaving its bytes in the socket. Returns whether it was queued.
-    fn queue_if_flooding(&mut self, key: usize, now: Now) -> bool {
-        let (Some(least), Some(conn)) = (self.flood_size(), self.conns.get_mut(key)) else {
-            return false;
-        };
-        let waits = (conn.decoder.announced() >= Some(least) || conn.unread() >= least)
-            && (conn.id).is_some_and(|id| self.engine.await_window(id, true, now));
-        if waits {
-            conn.reading = NextSocketReadTrigger::Flooding;
-            let token = conn.token;
-            self.queue_flood(token, now);
-        }
-        waits
-    }
-
-    fn queue_flood(&mut self, token: SocketToken, now: Now) {
-        let floods = &mut self.queues.floods;
-        floods.push_back(token);
-        // Prune closed connections from the queue of high-volume publishers. During an outage,
-        // clients keep reconnecting and nothing else removes their entries.
-        if floods.len() > 4 * self.conns.len() {
-            let token_at = |key| self.conns.get(key as usize).map(|conn| conn.token);
-            floods.retain(|token| token_at(token.key) == Some(*token));
-        }
-        self.watch(token.key as usize, now);
-    }
-
-    pub(super) fn may_read_floods(&self) -> bool {
-        !self.queues.floods.is_empty() && !self.engine.window().is_some_and(|it| it.is_full)
-    }
-
-    /// Reads the first few high-volume publishers that are waiting for the core to get below its
-    /// limit on unanswered SEND bytes.
-    pub(super) fn read_floods(&mut self, now: Now) {
-        let mut until_us = None;
-        while self.may_read_floods()
-            && let Some(token) = self.queues.floods.pop_front()
-        {
-            let until_us = *until_us.get_or_insert_with(|| self.clock.us() + STRETCH_US);
-            let key = token.key as usize;
-            if let Some(conn) = self.conns.get_mut(key)
-                && let Some(id) = conn.id.filter(|_| conn.token == token)
-            {
-                if conn.reading == NextSocketReadTrigger::Flooding {
-                    conn.reading = NextSocketReadTrigger::Held;
-                    self.engine.await_window(id, false, now);
-                    self.read_unbatched(key, self.engine.serves_in_small_parts(), now);
-                }
-                self.feed_resumed(key, now);
-            }
-            if self.clock.us() >= until_us {
-                return;
             }
         }
     }
@@ -393,7 +331,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     }
 
     /// Reads one connection without batching, up to its read quota.
-    fn read_unbatched(&mut self, key: usize, fair: bool, now: Now) {
+    pub(super) fn read_unbatched(&mut self, key: usize, fair: bool, now: Now) {
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {
             return;
         };

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use vela_codec::{Frame, Sizes};
 use vela_config::Settings;
 use vela_engine::EngineCounters;
+use vela_engine::contract::InFlightPublishStats;
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode};
 
 /// The maximum frame size in bytes.
@@ -99,6 +100,8 @@ pub(super) struct Echo {
     pub(super) frames: u64,
     /// For each send of output, the number of frames received up to then.
     pub(super) frames_when_sent: Vec<u64>,
+    /// The number of received frames at which the publish window is full, if there is a window.
+    pub(super) window_frames: Option<u64>,
 }
 
 impl Echo {
@@ -115,6 +118,7 @@ impl Echo {
             holds: BTreeMap::new(),
             frames: 0,
             frames_when_sent: Vec::new(),
+            window_frames: None,
         }
     }
 
@@ -172,6 +176,17 @@ impl PerCoreBrokerEngine for Echo {
 
     fn max_frame(&self) -> usize {
         MAX_FRAME
+    }
+
+    fn window(&self) -> Option<InFlightPublishStats> {
+        self.window_frames.map(|most| InFlightPublishStats {
+            is_full: self.frames >= most,
+            burst: 1000,
+        })
+    }
+
+    fn await_window(&mut self, _: ConnId, waits: bool, _: Now) -> bool {
+        waits
     }
 
     fn wants_frames(&mut self, conn: ConnId) -> bool {

@@ -191,6 +191,44 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
 }
 
 #[test]
+fn a_full_window_lets_small_frames_pass_and_a_rested_connection_go_first() {
+    const FLOODS: usize = 20;
+    let (mut core, post) = core(ReactorKind::Uring);
+    let mut floods = Vec::from_iter((0..FLOODS).map(|_| connect(&mut core, &post)));
+    let mut quiet = connect(&mut core, &post);
+    let large = encode(&[ECHO, 0], &[1; 2000]);
+    let send = |core: &mut PerCoreEventLoop<Echo, NoStorage>, client: &mut Client, key: usize| {
+        client.0.write_all(&large).unwrap();
+        eventually("the connection waits for the window", || {
+            // However slow this machine is, only the quiet connection has rested.
+            let now = MonotonicClock::at(core.clock.us() + LIMIT.as_micros() as u64);
+            (0..FLOODS).for_each(|flood| core.conns[flood].flood.note_turn(now));
+            core.turn_after(Duration::from_millis(1));
+            core.conns[key].reading == NextSocketReadTrigger::Flooding
+        });
+    };
+    core.engine.window_frames = Some(0);
+    for (key, flood) in floods.iter_mut().enumerate() {
+        send(&mut core, flood, key);
+    }
+    quiet.0.write_all(&encode(&[ECHO, 0], b"small")).unwrap();
+    eventually("the small frame is read", || {
+        core.turn_after(Duration::from_millis(1));
+        core.engine.frames == 1
+    });
+    assert_eq!(quiet.receive().1, b"small");
+    send(&mut core, &mut quiet, FLOODS);
+    core.engine.window_frames = Some(2);
+    core.turn();
+    assert_eq!((core.engine.frames, quiet.receive().1.len()), (2, 2000));
+    core.engine.window_frames = None;
+    eventually("the floods are read", || {
+        core.turn_after(Duration::from_millis(1));
+        core.engine.frames == 2 + FLOODS as u64
+    });
+}
+
+#[test]
 fn who_sends_little_is_answered_before_a_large_frame_is_read() {
     let (mut core, post) = core(ReactorKind::Uring);
     let [mut flood, mut quiet] = [(); 2].map(|()| connect(&mut core, &post));
