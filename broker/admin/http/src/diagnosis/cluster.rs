@@ -286,11 +286,9 @@ pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> 
         }
     }
     findings.sort_by_cached_key(|it| {
-        let indirect = text(it, "reason").as_deref()
-            == Some(sentences::reason(&WaitReason::SharedConnection(None)));
+        let reason = text(it, "reason").unwrap_or_default();
         (
-            severity(text(it, "state").as_deref()),
-            indirect,
+            super::rank(severity(text(it, "state").as_deref()), &reason),
             super::by_magnitude(it.get("entries").and_then(Value::as_u64)),
             text(it, "topic"),
         )

@@ -282,6 +282,17 @@ fn filter(params: &QueryParams) -> Result<DiagnosisFilter, ApiError> {
     Ok(filter)
 }
 
+/// Returns the first key by which findings are listed, given the name of their reason.
+fn rank(severity: WaitSeverity, reason: &str) -> (WaitSeverity, bool) {
+    // Thousands of silent frames can wait, and must not hide those that hold the memory.
+    let severity = match reason == sentences::reason(&WaitReason::FrameMemory) {
+        true => severity.max(WaitSeverity::Waiting),
+        false => severity,
+    };
+    let is_indirect = reason == sentences::reason(&WaitReason::SharedConnection(None));
+    (severity, is_indirect)
+}
+
 /// Returns a sort key that puts larger backlogs first. Backlogs of the same order of magnitude
 /// compare equal, so that they stay sorted by name and the list is stable between refreshes.
 fn by_magnitude(entries: Option<u64>) -> Reverse<u32> {
@@ -371,14 +382,8 @@ impl DiagnosticFindingCollector {
     fn trim(&mut self) {
         self.findings
             .sort_by_cached_key(|DiagnosisFinding { subject, wait }| {
-                let indirect = matches!(wait.cause, WaitReason::SharedConnection(_));
                 (
-                    // Thousands of silent frames can wait, and must not hide those that hold the memory.
-                    match wait.cause {
-                        WaitReason::FrameMemory => wait.severity.max(WaitSeverity::Waiting),
-                        _ => wait.severity,
-                    },
-                    indirect,
+                    rank(wait.severity, sentences::reason(&wait.cause)),
                     by_magnitude(sentences::backlog(&wait.cause)),
                     subject.topic.as_ref().map(TopicName::shared),
                 )
