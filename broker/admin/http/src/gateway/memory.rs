@@ -22,10 +22,12 @@ const OWN_BYTES: usize = 64 << 10;
 /// Twice the size of the official clients' default batches. A socket may keep such a batch for its
 /// application until memory is full, and a larger one only while memory has room to spare.
 const USUAL_BATCH_BYTES: usize = 256 << 10;
-/// While other messages wait for a pool, a WebSocket is closed unless it transfers or releases
-/// `1 / HOLD_PARTS` of what it holds there in this many seconds.
+/// While other messages wait for a pool, a WebSocket is closed if it holds memory there for this
+/// many seconds. The time begins anew when it releases a message, and when it has transferred
+/// `1 / HOLD_PARTS` of what it holds, and at least `HOLD_BYTES`.
 const HOLD_SECONDS: u64 = 5;
 const HOLD_PARTS: usize = 6;
+const HOLD_BYTES: usize = 1 << 20;
 /// Seconds that a message larger than the gateway's memory pool waits for free broker memory. After
 /// that, its WebSocket is closed.
 const ROOM_SECONDS: u64 = 5;
@@ -119,8 +121,10 @@ pub(super) struct GatewayRequestMemoryAccount {
 struct GatewayReservationTracker {
     /// The start of the current period of [`HOLD_SECONDS`], while the socket holds anything.
     since: Option<Instant>,
-    /// The bytes that were transferred or released in that period.
+    /// The bytes that were transferred in that period.
     moved: usize,
+    /// Whether the socket waits for the broker, so that its time does not count.
+    is_excused: bool,
     /// Total size in bytes of the socket's reservations in the shared memory pool.
     bytes: usize,
     /// The exclusive permit to exceed the memory pool's capacity, kept until the socket has
@@ -131,7 +135,7 @@ struct GatewayReservationTracker {
 impl GatewayReservationTracker {
     fn note_moved(&mut self, bytes: usize) {
         self.moved += bytes;
-        if self.moved >= self.bytes / HOLD_PARTS {
+        if self.moved >= (self.bytes / HOLD_PARTS).max(HOLD_BYTES) {
             self.begin_period();
         }
     }
@@ -255,6 +259,16 @@ impl GatewayRequestMemoryAccount {
         self.pooled().note_moved(bytes);
     }
 
+    /// Awaits work of the broker, which does not count toward [`HOLD_SECONDS`].
+    pub(super) async fn excused<T>(&self, work: impl Future<Output = T>) -> T {
+        self.pooled().is_excused = true;
+        let outcome = work.await;
+        let mut pooled = self.pooled();
+        pooled.is_excused = false;
+        pooled.begin_period();
+        outcome
+    }
+
     /// Waits until this WebSocket has been too slow for [`HOLD_SECONDS`] while other messages are
     /// waiting for the pool.
     pub(super) async fn overstayed(&self) {
@@ -268,7 +282,7 @@ impl GatewayRequestMemoryAccount {
                 }
                 // The messages that wait for the memory pool may include this socket's own next
                 // message.
-                Some(_) if self.pool.limit.waiting() > 0 => return,
+                Some(_) if !self.pooled().is_excused && self.pool.limit.waiting() > 0 => return,
                 Some(_) => tokio::time::sleep(most / 10).await,
             }
         }
@@ -353,7 +367,7 @@ impl Drop for GatewayMemoryReservation {
         if self.is_pooled {
             let mut pooled = self.account.pooled();
             pooled.bytes -= self.bytes;
-            pooled.note_moved(self.bytes);
+            pooled.begin_period();
             let GatewayRequestMemoryAccount { pool, owner, .. } = &*self.account;
             let weight = pool.weight(pooled.bytes + self.bytes) - pool.weight(pooled.bytes);
             pool.shares().give_back(owner, weight);
@@ -392,6 +406,23 @@ mod tests {
         assert!(socket.pooled().since > long_ago);
         drop((message, next));
         assert_eq!(socket.pooled().since, None);
+    }
+
+    #[tokio::test]
+    async fn a_socket_does_not_overstay_while_it_waits_for_the_broker() {
+        let pool = pool();
+        let [socket, other] =
+            [(); 2].map(|()| GatewayRequestMemoryAccount::new(&pool, Owner::tenant("t")));
+        let _held = socket.admit(8 << 20).await;
+        let mut waiting = std::pin::pin!(other.admit(5 << 20));
+        assert!((&mut waiting).now_or_never().is_none());
+        let has_overstayed = || {
+            socket.pooled().since = Instant::now().checked_sub(Duration::from_secs(HOLD_SECONDS));
+            socket.overstayed().now_or_never().is_some()
+        };
+        assert!(!socket.excused(async { has_overstayed() }).await);
+        assert!(socket.overstayed().now_or_never().is_none());
+        assert!(has_overstayed());
     }
 
     #[tokio::test]

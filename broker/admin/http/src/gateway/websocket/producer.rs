@@ -264,7 +264,7 @@ impl WebSocketProducer {
                 .ok_or(Error::Closed("the socket"))?;
             let stored = match outcome {
                 Ok(receipt) => socket
-                    .flush_unless_ready(receipt.stored())
+                    .flush_unless_ready(socket.account.excused(receipt.stored()))
                     .await?
                     .map_err(|error| WebSocketSendError::Send(self.cause(error))),
                 Err(failure) => Err(failure),
