@@ -337,7 +337,8 @@ impl AvroSchemaParser {
                     return bad(format!("enum {name} has the symbol {symbol} twice"));
                 }
                 Some(symbol) if symbols.len() < MAX_NODES => symbols.push(symbol.into()),
-                _ => return bad(format!("enum {name} has a symbol {}", short(symbol))),
+                Some(_) => return bad(format!("enum {name} has over {MAX_NODES} symbols")),
+                None => return bad(format!("enum {name} has a symbol {}", short(symbol))),
             }
         }
         self.note(|| strict::symbols(object, &name, &symbols));
