@@ -287,7 +287,8 @@ impl Account {
     ///
     /// Until memory counts as [full](Self::full_mark), every request is granted. The first half of
     /// the headroom between that point and the limit is reserved for owners that hold little
-    /// memory, and a further quarter for what these owners need in order to free memory.
+    /// memory, and a further quarter for what these owners need in order to free memory. Buffers
+    /// may take that quarter too, because they are about to be freed.
     #[must_use]
     pub fn has_room(&self, kind: Kind, owner: Owner, bytes: u64) -> bool {
         let bytes = bytes.saturating_mul(1 + u64::from(kind.is_stored()));
@@ -295,11 +296,15 @@ impl Account {
         if needed.saturating_add(bytes) <= full {
             return true;
         }
-        let (needed, quarters) = match kind.brings_relief() {
-            true => (self.committed().max(needed.min(full)), 3),
-            false => (needed, 2),
+        let quarter = self.headroom() / 4;
+        let (needed, third) = match kind.brings_relief() {
+            true => (self.committed().max(needed.min(full)), quarter),
+            false => {
+                let passing = self.held(Kind::Buffers).min(needed.saturating_sub(full));
+                (needed, passing.min(quarter))
+            }
         };
-        let ceiling = full.saturating_add(self.headroom() / 4 * quarters);
+        let ceiling = full.saturating_add(2 * quarter + third);
         needed < ceiling && is_small(self.held_by(owner), bytes, ceiling - needed)
     }
 

@@ -84,6 +84,22 @@ fn buffers_give_way_to_other_state_but_not_to_themselves() {
 }
 
 #[test]
+fn buffers_do_not_use_up_the_reserve_of_small_owners() {
+    let account = Account::new(128 * MIB);
+    let has_room = || account.has_room(Kind::Topics, Owner::tenant("a"), 4096);
+    for (other, buffers, expected) in [
+        (112, 0, false),
+        (100, 14, true),
+        (112, 6, false),
+        (100, 20, false),
+    ] {
+        account.set_other(other * MIB);
+        let _buffers = account.charge(Kind::Buffers, Owner::BROKER, buffers * MIB);
+        assert_eq!(has_room(), expected, "{other} and {buffers} MiB");
+    }
+}
+
+#[test]
 fn promised_memory_is_given_to_nobody_else() {
     let (account, mut promise) = (Account::new(128 << 20), super::Promise::default());
     let has_room = |kind| account.has_room(kind, Owner::tenant("a"), 1);
