@@ -15,6 +15,9 @@ use crate::Owner;
 /// The time in milliseconds for which a frame may keep a reservation in the express lane. After
 /// that it keeps only its buffer, and loses that too once it has been silent for as long.
 pub const TRIAL_MS: u64 = 400;
+/// The first part of a trial, in milliseconds. A frame that ends in it, or stops in it, says enough
+/// about its sender. A sender that needs almost the whole trial would fail every other one.
+const PROMPT_MS: u64 = TRIAL_MS / 2;
 /// The number of reservations in the express lane that a sender may let expire for one frame.
 const TRIALS: u8 = 2;
 /// The time in milliseconds after which a request is probably one of many silent ones. It then goes
@@ -36,7 +39,7 @@ pub enum SenderSpeed {
     /// No frame has shown anything yet.
     #[default]
     Unknown,
-    /// A frame was complete within [`TRIAL_MS`] of its admission.
+    /// A frame was complete within half of [`TRIAL_MS`] of its admission.
     Fast,
     /// A frame was too slow for the express lane, or has paused in it.
     Slow,
@@ -95,6 +98,9 @@ enum EvictionRank {
     },
 }
 
+/// What stays the same when a frame is sent again on a new connection: its tenant and its size.
+type Mark = (Owner, u64);
+
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     request: FrameRequest,
@@ -118,6 +124,10 @@ impl Frame {
         self.request.speed == SenderSpeed::Fast
     }
 
+    fn is_unknown(&self) -> bool {
+        self.request.speed == SenderSpeed::Unknown
+    }
+
     fn eviction_rank(&self) -> Option<EvictionRank> {
         let was_fast = self.is_fast();
         let trials_left = TRIALS.saturating_sub(self.failed_trials);
@@ -129,8 +139,7 @@ impl Frame {
         }
     }
 
-    /// Returns what stays the same when the frame is sent again on a new connection.
-    fn mark(&self) -> (Owner, u64) {
+    fn mark(&self) -> Mark {
         (self.request.tenant, self.request.bytes)
     }
 }
@@ -146,11 +155,13 @@ impl Frame {
 ///   starves. A frame counts as at most three quarters of the lane. Frames may overtake one that
 ///   does not fit, but only into the room that this frame will not need.
 /// * The **express lane** serves the newest request of a line, and no slow senders. Fast senders
-///   go first, and may overdraw it. When a trial ends, the frame is [parked](Self::park). If its
-///   sender continues, it asks again. If not, it is [evicted](Self::next_evicted) as soon as an
+///   may overdraw it. They go first, and so does an unknown sender that is alone in its line.
+///   When a trial ends, the frame is [parked](Self::park). If its sender continues, it asks again.
+///   If not, it is [evicted](Self::next_evicted) as soon as an
 ///   urgent request needs its memory. A new connection that brings a frame of the same tenant and
 ///   size is taken for the evicted sender, and is slow. Otherwise senders that pause would evict each
-///   other forever.
+///   other forever. Unknown senders that wait with such frames have probably fallen silent together
+///   with a parked one, and become slow too.
 ///
 /// So the frames exceed the limit by at most 8 MiB or one frame, or by three frames if those are
 /// larger than a lane. Call
@@ -166,15 +177,20 @@ pub struct FramePool<O> {
     /// The part of `main_bytes` that frames hold which have overtaken another.
     overtaking_bytes: u64,
     express_bytes: u64,
-    /// The parts of `express_bytes` that silent, lagging and evicted frames hold.
+    /// The parts of `express_bytes` that admitted fast, silent, lagging and evicted frames hold.
+    fast_bytes: u64,
     silent_bytes: u64,
     lagging_bytes: u64,
     evicted_bytes: u64,
     /// The frames in the express lane, by the time of their admission.
     trials: BTreeSet<(u64, O)>,
     victims: BTreeSet<(EvictionRank, O)>,
-    /// The tenants and sizes of evicted frames, with the time of the eviction.
-    remembered: VecDeque<((Owner, u64), u64)>,
+    /// The marks of evicted frames, with the time of the eviction.
+    remembered: VecDeque<(Mark, u64)>,
+    /// The waiting frames of unknown senders.
+    unknown: BTreeMap<Mark, BTreeSet<O>>,
+    /// When waiting frames last became slow. The other unknown senders are then urgent again.
+    sifted_ms: u64,
 }
 
 impl<O: Copy + Ord> FramePool<O> {
@@ -190,12 +206,15 @@ impl<O: Copy + Ord> FramePool<O> {
             main_bytes: 0,
             overtaking_bytes: 0,
             express_bytes: 0,
+            fast_bytes: 0,
             silent_bytes: 0,
             lagging_bytes: 0,
             evicted_bytes: 0,
             trials: BTreeSet::new(),
             victims: BTreeSet::new(),
             remembered: VecDeque::new(),
+            unknown: BTreeMap::new(),
+            sifted_ms: 0,
         }
     }
 
@@ -222,7 +241,9 @@ impl<O: Copy + Ord> FramePool<O> {
             frame.place = Place::Lagging;
             frame.request.speed = SenderSpeed::Unknown;
         }
-        if frame.failed_trials >= TRIALS || self.is_resent(&frame, now_ms) {
+        if frame.failed_trials >= TRIALS
+            || frame.is_unknown() && self.is_remembered(frame.mark(), now_ms)
+        {
             frame.request.speed = SenderSpeed::Slow;
         }
         frame.since_ms = now_ms;
@@ -251,7 +272,7 @@ impl<O: Copy + Ord> FramePool<O> {
     /// request, or `None` if the pool has no frame of that connection.
     pub fn release(&mut self, owner: O, now_ms: u64) -> Option<SenderSpeed> {
         let frame = self.take(owner)?;
-        let is_fast = frame.failed_trials == 0 && now_ms < frame.since_ms + TRIAL_MS;
+        let is_fast = frame.failed_trials == 0 && now_ms < frame.since_ms + PROMPT_MS;
         Some(match is_fast {
             true => SenderSpeed::Fast,
             false => frame.request.speed,
@@ -277,6 +298,9 @@ impl<O: Copy + Ord> FramePool<O> {
             frame.place =
                 silent_since_ms.map_or(Place::Parked, |since_ms| Place::Silent { since_ms });
             self.put(owner, frame);
+            if silent_since_ms.is_some_and(|it| it < frame.since_ms + PROMPT_MS) {
+                self.sift(frame.mark(), frame.since_ms + TRIAL_MS);
+            }
         }
     }
 
@@ -324,10 +348,21 @@ impl<O: Copy + Ord> FramePool<O> {
         self.main_queue.count(tenant)
     }
 
-    fn is_resent(&self, frame: &Frame, now_ms: u64) -> bool {
+    fn is_remembered(&self, mark: Mark, now_ms: u64) -> bool {
         let newest_first = self.remembered.iter().rev();
         let mut recent = newest_first.take_while(|it| now_ms < it.1 + REMEMBERED_MS);
-        frame.request.speed == SenderSpeed::Unknown && recent.any(|it| it.0 == frame.mark())
+        recent.any(|it| it.0 == mark)
+    }
+
+    /// Takes the unknown senders of frames with the mark of a silent one out of the express queue.
+    fn sift(&mut self, mark: Mark, now_ms: u64) {
+        for owner in self.unknown.remove(&mark).unwrap_or_default() {
+            if let Some(mut frame) = self.take(owner) {
+                frame.request.speed = SenderSpeed::Slow;
+                self.put(owner, frame);
+                self.sifted_ms = now_ms;
+            }
+        }
     }
 
     /// Returns the bytes that a frame counts in the main lane. The cap lets a frame of any size
@@ -342,8 +377,7 @@ impl<O: Copy + Ord> FramePool<O> {
         self.main_queue.len() == 0 && self.main_bytes + self.main_cost(bytes) <= self.lane_limit
     }
 
-    /// Returns the bytes that must leave the express lane before it can admit `frame`. A frame that
-    /// exceeds the lane counts as the whole lane.
+    /// Returns the bytes that must leave the express lane before it can admit `frame`.
     fn express_shortage(&self, frame: &Frame) -> u64 {
         let room = self.express_room(frame.request.bytes, frame.is_fast());
         (self.express_bytes - frame.held).saturating_sub(room)
@@ -354,7 +388,8 @@ impl<O: Copy + Ord> FramePool<O> {
     fn express_room(&self, bytes: u64, is_fast: bool) -> u64 {
         match is_fast {
             true => self.lane_limit + OVERDRAFT_MAX.min(self.lane_limit).saturating_sub(bytes),
-            false => self.lane_limit.saturating_sub(bytes),
+            // A few parked frames must not keep out one that needs the whole lane.
+            false => (self.lane_limit.saturating_sub(bytes)).max(self.lane_limit / 16),
         }
     }
 
@@ -383,10 +418,18 @@ impl<O: Copy + Ord> FramePool<O> {
 
     /// Returns the request for which the express lane is kept and frames are evicted.
     fn most_urgent(&self, now_ms: u64) -> Option<(O, &Frame)> {
-        let is_old = |frame: &Frame| now_ms >= frame.since_ms + URGENT_MS;
+        let sifted_ms = |it: &Frame| if it.is_fast() { 0 } else { self.sifted_ms };
+        let is_old = |it: &Frame| now_ms >= it.since_ms.max(sifted_ms(it)) + URGENT_MS;
+        // A flood of fast frames would never leave room for an unknown sender.
+        let leaving = self.fast_bytes + self.silent_bytes + self.evicted_bytes;
+        let goes_first = |it: &Frame| {
+            it.is_fast()
+                || self.express_queue.members(it.line()) == 1
+                    && self.express_shortage(it) <= leaving
+        };
         (self.heads(&self.express_queue))
             .filter(|(_, it)| it.is_fast() || !is_old(it))
-            .min_by_key(|(_, it)| (is_old(it), !it.is_fast()))
+            .min_by_key(|(_, it)| (is_old(it), !goes_first(it)))
     }
 
     fn next_for_express(&self, now_ms: u64) -> Option<O> {
@@ -446,6 +489,9 @@ impl<O: Copy + Ord> FramePool<O> {
                 &mut self.main_bytes,
                 has_overtaken.then_some(&mut self.overtaking_bytes),
             ),
+            Place::Express if frame.is_fast() => {
+                (&mut self.express_bytes, Some(&mut self.fast_bytes))
+            }
             Place::Express | Place::Parked => (&mut self.express_bytes, None),
             Place::Silent { .. } => (&mut self.express_bytes, Some(&mut self.silent_bytes)),
             Place::Lagging => (&mut self.express_bytes, Some(&mut self.lagging_bytes)),
@@ -469,6 +515,9 @@ impl<O: Copy + Ord> FramePool<O> {
             if frame.request.speed != SenderSpeed::Slow {
                 self.express_queue.insert(frame.line(), ticket, owner);
             }
+            if frame.is_unknown() {
+                self.unknown.entry(frame.mark()).or_default().insert(owner);
+            }
         }
         self.frames.insert(owner, frame);
     }
@@ -484,6 +533,12 @@ impl<O: Copy + Ord> FramePool<O> {
         if let Some(ticket) = frame.ticket {
             self.main_queue.remove(frame.line(), ticket);
             self.express_queue.remove(frame.line(), ticket);
+            if let Some(alike) = self.unknown.get_mut(&frame.mark())
+                && alike.remove(&owner)
+                && alike.is_empty()
+            {
+                self.unknown.remove(&frame.mark());
+            }
         }
         Some(frame)
     }

@@ -65,6 +65,10 @@ impl<O: Copy> FairQueue<O> {
         self.len
     }
 
+    pub(super) fn members(&self, line: Line) -> usize {
+        self.lines.get(&line).map_or(0, |it| it.by_ticket.len())
+    }
+
     pub(super) fn count(&self, tenant: Owner) -> usize {
         let first = Line {
             tenant,

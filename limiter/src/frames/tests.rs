@@ -227,13 +227,14 @@ fn simulate(limit: u64, senders: &mut [Sender], until_ms: u64) {
     }
     let parts = [
         pool.overtaking_bytes,
+        pool.fast_bytes,
         pool.silent_bytes,
         pool.lagging_bytes,
         pool.evicted_bytes,
     ];
-    assert_eq!((pool.main_bytes, pool.express_bytes, parts), (0, 0, [0; 4]));
+    assert_eq!((pool.main_bytes, pool.express_bytes, parts), (0, 0, [0; 5]));
     assert_eq!((pool.waiting(), pool.express_queue.len()), (0, 0));
-    assert!(pool.trials.is_empty() && pool.victims.is_empty());
+    assert!(pool.trials.is_empty() && pool.victims.is_empty() && pool.unknown.is_empty());
 }
 
 /// Returns whether the pool has changed.
@@ -299,6 +300,8 @@ proptest! {
         count in 1..1500_u64, silent_bytes in sizes(), percent in 1..100_u64, were_fast: bool,
         begins_ms in 310..3000_u64,
     ) {
+        // A new connection with exactly the size of a silent frame is taken for its sender.
+        prop_assume!(!is_new || !(silent_bytes - count..silent_bytes).contains(&bytes));
         let speed = if were_fast { Fast } else { Unknown };
         let others = silent(count, silent_bytes, percent, 300).map(|it| Sender { speed, ..it });
         let speed = if is_new { Unknown } else { Fast };
@@ -309,6 +312,19 @@ proptest! {
         let is_passed = is_new && were_fast && begins_ms < 300 + URGENT_MS;
         let most_ms = if is_passed { 2 * PATIENCE_MS + TRIAL_MS } else { 1000 };
         prop_assert!(senders[0].longest_ms < most_ms && senders[0].closed == 0, "{:?}", senders[0]);
+    }
+
+    #[test]
+    fn a_new_connection_is_not_buried_by_later_silent_frames_of_one_size(
+        limit in limits(), bytes in sizes(), count in 1..1500_u64, silent_bytes in sizes(), percent in 1..100_u64,
+        begins_ms in 100..300_u64,
+    ) {
+        prop_assume!(bytes != silent_bytes);
+        let healthy = Sender { reconnects: true, ..Sender::steady(bytes, FAST_LINK, begins_ms) };
+        let others = silent(count, silent_bytes, percent, 300).map(|it| Sender { bytes: silent_bytes, ..it });
+        let mut senders: Vec<Sender> = [healthy].into_iter().chain(others).collect();
+        simulate(limit, &mut senders, 6000);
+        prop_assert!(senders[0].longest_ms < 1000 && senders[0].closed == 0, "{:?}", senders[0]);
     }
 
     #[test]
@@ -328,6 +344,18 @@ proptest! {
         for it in senders.iter().filter(|it| it.stops_at == it.bytes) {
             prop_assert!(it.closed <= 1 + it.completed, "{it:?}");
         }
+    }
+
+    #[test]
+    fn a_new_connection_is_served_beside_fast_floods_and_silent_frames(
+        limit in limits(), bytes in sizes(), begins_ms in 1500..4000_u64,
+        count in 1..30_u64, flood_bytes in sizes(), silent_bytes in sizes(),
+    ) {
+        let mut senders = vec![Sender { reconnects: true, ..Sender::steady(bytes, FAST_LINK, begins_ms) }];
+        senders.extend((0..count).map(|_| Sender { speed: Fast, rest_ms: 0, ..Sender::steady(flood_bytes, MIB / 2, 0) }));
+        senders.extend(silent(100, silent_bytes, 50, 300).map(|it| Sender { speed: Slow, ..it }));
+        simulate(limit, &mut senders, 6000);
+        prop_assert!(senders[0].longest_ms < 1000 && senders[0].closed == 0, "{:?}", senders[0]);
     }
 
     #[test]
