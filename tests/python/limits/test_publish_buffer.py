@@ -107,17 +107,19 @@ class TestBytes:
 
     def test_of_floods_wait_in_their_sockets_and_hold_no_other_connection(self, slow_broker, storage, load_on, topic):
         """One message of each flood would exceed the limit that holds every connection."""
-        broker = slow_broker("--max-message-publish-buffer-size-in-mb", "8")
-        floods, quiet = [load_on(broker, topic) for _ in range(12)], load_on(broker, topic + "-quiet")
+        broker = slow_broker("--max-message-publish-buffer-size-in-mb", "32")
+        floods, quiet = [load_on(broker, topic) for _ in range(40)], load_on(broker, topic + "-quiet")
         storage.stop()
         for flood in floods:
             flood.publish([1], 2, size=MIB, together=1)
-        stays(1, lambda: broker.metric("vela_messages_in_total"))
-        quiet.publish([1], 3)
-        stays(4, lambda: broker.metric("vela_messages_in_total"))
-        assert "fair-share" in broker.http("/admin/v2/brokers/why")
+        eventually(lambda: "fair-share" in broker.http("/admin/v2/brokers/why"))
+        time.sleep(1)
+        taken = broker.metric("vela_messages_in_total")
+        quiet.publish([1], 100)
+        eventually(lambda: broker.metric("vela_messages_in_total") >= taken + 100)
+        assert broker.metric("vela_messages_in_total") < 132
         storage.go_on()
-        quiet.wait_for(3)
+        quiet.wait_for(100)
         for flood in floods:
             flood.wait_for(2)
             assert flood.ids() == [0, 1]

@@ -357,7 +357,8 @@ impl EngineContext {
     #[inline]
     pub(super) fn publish_window(&self) -> Option<InFlightPublishStats> {
         (self.settings.memory_fairness).then(|| InFlightPublishStats {
-            is_full: self.pending_bytes >= self.window.size(),
+            room: self.window.size().saturating_sub(self.pending_bytes) as usize,
+            passing: self.window.passing(self.pending_bytes) as usize,
             burst: self.window.burst() as usize,
         })
     }

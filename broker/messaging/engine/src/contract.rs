@@ -130,9 +130,10 @@ pub struct EngineStats {
 /// share.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct InFlightPublishStats {
-    /// Whether the limit on unanswered SEND bytes is reached, so that no high-volume connection
-    /// should be read.
-    pub is_full: bool,
+    /// The bytes that are left below the limit. At 0, no high-volume connection should be read.
+    pub room: usize,
+    /// The bytes that connections which have been at rest may send beyond the limit.
+    pub passing: usize,
     /// A connection counts as a high-volume publisher, and shares the limit on unanswered SENDs, if
     /// it sends this many bytes at once.
     pub burst: usize,

@@ -25,6 +25,9 @@ const WINDOW_MIN: u64 = 1 << 20;
 /// part of that limit.
 const BURST_MIN: u64 = 2 << 10;
 const BURST_MAX: u64 = 32 << 10;
+/// The most bytes that may pass a full window at a time. When a flood begins, all its connections
+/// look as if they sent little.
+const PASSING_MAX: u64 = 16 << 20;
 
 /// Counts the connections of a core that published in the current second and in the previous
 /// second.
@@ -62,8 +65,7 @@ struct ReceiptLatencySample {
     began_ms: u64,
     bytes: u64,
     left: u64,
-    /// Whether the limit on unanswered SEND bytes has been reached at any time since the latency
-    /// sample began.
+    /// Whether the limit on unanswered SEND bytes was reached when the sample began.
     was_full: bool,
 }
 
@@ -81,8 +83,7 @@ pub(crate) struct InFlightPublishLimiter {
     /// prove that the storage is slow.
     last_ms: u64,
     is_journal_full: bool,
-    /// The bytes of unanswered SENDs that publishing connections share on a local disk:
-    /// [`SHARED_BYTES`], or more for a disk with a long latency.
+    /// The bytes that a local disk needs in flight to reach its throughput.
     disk_window: u64,
 }
 
@@ -96,7 +97,7 @@ impl Default for InFlightPublishLimiter {
             base_ms: 0,
             last_ms: 0,
             is_journal_full: false,
-            disk_window: SHARED_BYTES,
+            disk_window: 0,
         }
     }
 }
@@ -117,7 +118,7 @@ impl InFlightPublishLimiter {
     pub(crate) fn share(&self, in_cluster: bool) -> u64 {
         match in_cluster {
             true => SHARED_BYTES_OF_CLUSTER / self.publishers.count(),
-            false => self.disk_window / self.publishers.count(),
+            false => self.disk_window.max(SHARED_BYTES) / self.publishers.count(),
         }
     }
 
@@ -133,12 +134,22 @@ impl InFlightPublishLimiter {
         if self.is_journal_full {
             0
         } else {
-            self.size.min(self.most)
+            self.size.max(self.disk_window).min(self.most)
+        }
+    }
+
+    /// Returns the bytes that may pass the window. They stay below the limit that throttles all
+    /// connections, and leave the reserve of a full journal to small messages.
+    pub(crate) fn passing(&self, unanswered: u64) -> u64 {
+        let room = self.most.saturating_sub(unanswered / 2);
+        match self.is_journal_full {
+            true => 0,
+            false => room.min(PASSING_MAX),
         }
     }
 
     pub(crate) fn set_disk_window(&mut self, bytes: u64) {
-        self.disk_window = bytes.max(SHARED_BYTES);
+        self.disk_window = bytes;
     }
 
     pub(crate) fn set_journal_full(&mut self, is_full: bool) {
@@ -164,14 +175,15 @@ impl InFlightPublishLimiter {
         } else {
             u64::MAX
         };
-        if unanswered > 0 {
-            let sample = self.sample.get_or_insert(ReceiptLatencySample {
+        // Only a sample of a full window shows how much the storage takes.
+        let was_full = unanswered >= self.size;
+        if unanswered > 0 && (self.sample.as_ref()).is_none_or(|it| was_full && !it.was_full) {
+            self.sample = Some(ReceiptLatencySample {
                 began_ms: now_ms,
                 bytes: unanswered,
                 left: unanswered,
-                was_full: false,
+                was_full,
             });
-            sample.was_full |= unanswered >= self.size;
         }
     }
 
@@ -256,6 +268,28 @@ mod tests {
     }
 
     #[test]
+    fn the_window_grows_if_it_is_answered_at_once_and_filled_in_steps() {
+        for latency_ms in [100, 400] {
+            let mut window = InFlightPublishLimiter::default();
+            for now_ms in (0..12).map(|round| round * latency_ms) {
+                let size = window.size();
+                window.end_turn(PIECE, 0, now_ms);
+                window.end_turn(size, 0, now_ms);
+                window.answered(size);
+                window.end_turn(0, 0, now_ms + latency_ms);
+            }
+            assert!(window.size() >= 32 << 20, "{window:?}");
+        }
+    }
+
+    #[test]
+    fn the_window_has_room_for_what_the_disk_needs_in_flight() {
+        let mut window = InFlightPublishLimiter::default();
+        window.set_disk_window(16 << 20);
+        assert_eq!(window.size(), 16 << 20);
+    }
+
+    #[test]
     fn the_window_stays_below_the_limit_that_holds_everybody() {
         let mut flood = Flood {
             limit: 8 << 20,
@@ -263,6 +297,8 @@ mod tests {
         };
         flood.run(500, 50);
         assert_eq!(flood.window.size(), 4 << 20);
+        let passing = [4, 8].map(|mib| flood.window.passing(mib << 20));
+        assert_eq!(passing, [2 << 20, 0]);
     }
 
     #[test]
@@ -270,6 +306,7 @@ mod tests {
         let mut window = InFlightPublishLimiter::default();
         window.set_journal_full(true);
         assert_eq!((window.size(), window.burst()), (0, BURST_MAX));
+        assert_eq!(window.passing(0), 0);
         window.set_journal_full(false);
         assert_eq!(window.size(), WINDOW_MIN);
     }

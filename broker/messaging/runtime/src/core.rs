@@ -327,6 +327,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 .filter(|_| !self.queues.ticked.is_empty()),
             trickle_checks.map(|due| due.max(self.trickles_checked_us + TRICKLE_CHECK_US)),
             self.memory.watch_due_ms(now / 1000).map(|due| due * 1000),
+            self.queues.floods.due_ms().map(|due| due * 1000),
             lingering,
             self.housekeeping_us,
             (self.stage != CpuCoreLifecycleStage::Running).then_some(now + STOP_CHECK_US),

@@ -299,6 +299,10 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             }
             let claim = self.memory.admit(&mut self.engine, key, conn, total, now);
             if let FrameClaim::Admitted(lane) = claim {
+                // Waiting for the publish window would keep the memory of that lane from others.
+                if lane == Lane::Express {
+                    conn.flood.let_pass();
+                }
                 // Growing in steps would copy megabytes in one loop iteration.
                 if lane == Lane::Main
                     && capacity > SMALL_FRAME
@@ -355,6 +359,21 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
         if unfinished {
             self.watch(key, now);
+        }
+    }
+
+    /// Gives up a reservation in the express lane that the frame has not begun to use. The frame
+    /// asks again before it is read.
+    pub(super) fn leave_express_lane(&mut self, key: usize, now: Now) {
+        if let Some(conn) = self.conns.get_mut(key)
+            && let Some(frame) = &mut conn.inbound.frame
+            && frame.claim == FrameClaim::Admitted(Lane::Express)
+        {
+            frame.claim = FrameClaim::Parked;
+            let pool = self.memory.pool_mut(frame.is_unauthenticated);
+            pool.park(key, conn.decoder.retained() as u64, None);
+            let is_unauthenticated = frame.is_unauthenticated;
+            self.serve_pool(is_unauthenticated, now);
         }
     }
 

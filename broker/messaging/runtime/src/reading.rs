@@ -133,7 +133,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         if let Some(conn) = self.conns.get_mut(key)
             && std::mem::take(&mut conn.resumed)
         {
-            conn.flood.note_turn(now);
+            conn.flood.note_resumed(now);
             self.feed(key, now);
             self.wake(key);
         }
@@ -182,7 +182,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             // the read may wake it, and only paused connections can be woken.
             conn.reading = NextSocketReadTrigger::Held;
             if conn.decoder.is_between_frames() {
-                conn.flood.begin_frame(now);
+                conn.flood.note_pause(now);
             }
             let is_alone = conn.large_reads || conn.tls.is_some();
             if self.queue_if_flooding(key, now) {
@@ -196,7 +196,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 None => self.watch(key, now),
                 Some(SocketReadBuffer::Frame) => self.read_unbatched(key, fair, now),
                 Some(SocketReadBuffer::Buffer(limit)) => {
-                    self.add_read(&mut calls, key, limit.min(SLOT).min(self.share()), now);
+                    self.add_read(&mut calls, key, limit.min(SLOT).min(self.share(key)), now);
                     if calls.is_full() {
                         self.read_batch(&mut calls, now);
                     }
@@ -326,8 +326,8 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
 
     /// Returns the maximum bytes to read from a connection at once: its fair share of the core's
     /// limit on SENDs without a receipt. Further frames would only wait in the connection's queue.
-    fn share(&self) -> usize {
-        self.engine.publish_share().max(SHARE_MIN)
+    fn share(&self, key: usize) -> usize {
+        (self.engine.publish_share().max(SHARE_MIN)).min(self.probe_limit(key))
     }
 
     /// Reads one connection without batching, up to its read quota.
@@ -335,7 +335,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {
             return;
         };
-        let (share, mut total) = (self.share(), 0);
+        let (share, mut total) = (self.share(key), 0);
         loop {
             let Some(source) = self.read_destination(key, now) else {
                 return self.watch(key, now);
@@ -415,9 +415,13 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         };
         let accounting = self.memory.accounting();
         let frames = &mut self.read_counts.frames;
+        let before = *frames;
         if conn.feed(&mut self.engine, accounting, frames, now) == FrameProcessingResult::Broken {
             self.drop_conn(key, now);
         } else {
+            if self.read_counts.frames > before {
+                conn.flood.end_frame(now);
+            }
             self.memory.settle_paced(conn, &mut self.engine, now);
             self.engine.end_of_read(now);
             self.note_inbound(key, now);

@@ -3,7 +3,7 @@
 use super::super::conn::Conn;
 use super::super::contract::{InboundStatus, Now};
 use super::ThrottledFrameMemoryUsage;
-use super::admission::PooledFrame;
+use super::admission::{FrameClaim, PooledFrame};
 use vela_limiter::SenderSpeed;
 
 /// One connection's state in the accounting of the memory that received frames use.
@@ -41,6 +41,11 @@ impl ConnInboundMemoryState {
     pub(crate) fn new(is_internal: bool) -> Self {
         Self {
             is_internal,
+            // The gateway has a whole message before it sends the first byte.
+            speed: match is_internal {
+                true => SenderSpeed::Fast,
+                false => SenderSpeed::Unknown,
+            },
             ..Self::default()
         }
     }
@@ -53,6 +58,12 @@ impl ConnInboundMemoryState {
             && !self.is_held()
             && !self.closing
             && self.paced.is_empty()
+    }
+
+    /// Returns whether the connection's frame waits for memory, and no earlier frame has been fast.
+    pub(crate) fn may_be_silent(&self) -> bool {
+        self.speed != SenderSpeed::Fast
+            && self.frame.is_some_and(|it| it.claim == FrameClaim::Waiting)
     }
 
     /// Returns whether the connection is paused for lack of memory.

@@ -180,7 +180,8 @@ impl PerCoreBrokerEngine for Echo {
 
     fn window(&self) -> Option<InFlightPublishStats> {
         self.window_frames.map(|most| InFlightPublishStats {
-            is_full: self.frames >= most,
+            room: usize::from(self.frames < most),
+            passing: 1 << 20,
             burst: 1000,
         })
     }

@@ -7,6 +7,7 @@ use crate::conn::NextSocketReadTrigger;
 use crate::connection_limits::{ConnectionLimitConfig, ConnectionLimiter};
 use crate::contract::{ConnectionOutput, PerCoreBrokerEngine};
 use crate::core::{CpuCoreStartParams, PerCoreEventLoop};
+use crate::floods::FloodHistory;
 use crate::post::{AcceptedSocket, CpuCoreMailboxes};
 use crate::reactor::{Reactor, ReactorKind};
 use std::io::{Read, Write};
@@ -191,40 +192,65 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
 }
 
 #[test]
-fn a_full_window_lets_small_frames_pass_and_a_rested_connection_go_first() {
-    const FLOODS: usize = 20;
+fn a_full_window_lets_small_frames_pass_and_one_large_frame_after_a_rest() {
     let (mut core, post) = core(ReactorKind::Uring);
-    let mut floods = Vec::from_iter((0..FLOODS).map(|_| connect(&mut core, &post)));
-    let mut quiet = connect(&mut core, &post);
-    let large = encode(&[ECHO, 0], &[1; 2000]);
-    let send = |core: &mut PerCoreEventLoop<Echo, NoStorage>, client: &mut Client, key: usize| {
-        client.0.write_all(&large).unwrap();
-        eventually("the connection waits for the window", || {
-            // However slow this machine is, only the quiet connection has rested.
-            let now = MonotonicClock::at(core.clock.us() + LIMIT.as_micros() as u64);
-            (0..FLOODS).for_each(|flood| core.conns[flood].flood.note_turn(now));
+    let [mut flood, mut quiet] = [(); 2].map(|()| connect(&mut core, &post));
+    let large = encode(&[ECHO, 0], &vec![1; 40_000]);
+    core.engine.window_frames = Some(0);
+    core.conns[0].flood = FloodHistory::restless();
+    flood.0.write_all(&encode(&[ECHO, 0], &[1; 2000])).unwrap();
+    eventually("the flood waits for the window", || {
+        core.turn_after(Duration::from_millis(1));
+        core.conns[0].reading == NextSocketReadTrigger::Flooding
+    });
+    for (frames, frame) in (1..).zip([encode(&[ECHO, 0], b"small"), large]) {
+        quiet.0.write_all(&frame).unwrap();
+        eventually("the frame passes", || {
+            core.turn_after(Duration::from_millis(1));
+            core.engine.frames == frames
+        });
+    }
+    assert_eq!(quiet.receive().1, b"small");
+    assert_eq!(quiet.receive().1.len(), 40_000);
+    assert_eq!(core.conns[0].reading, NextSocketReadTrigger::Flooding);
+    core.engine.window_frames = Some(3);
+    eventually("the flood has its turn", || {
+        core.turn_after(Duration::from_millis(1));
+        core.engine.frames == 3
+    });
+    assert_eq!(flood.receive().1.len(), 2000);
+}
+
+#[test]
+fn a_turn_is_good_for_a_whole_frame_and_a_silent_one_delays_the_next_only_briefly() {
+    let (mut core, post) = core(ReactorKind::Uring);
+    let mut floods = [(); 2].map(|()| connect(&mut core, &post));
+    let large = encode(&[ECHO, 0], &[1; 6000]);
+    core.engine.window_frames = Some(0);
+    for (key, flood) in floods.iter_mut().enumerate() {
+        core.conns[key].flood = FloodHistory::restless();
+        flood.0.write_all(&large[..3000]).unwrap();
+        eventually("the flood waits for the window", || {
             core.turn_after(Duration::from_millis(1));
             core.conns[key].reading == NextSocketReadTrigger::Flooding
         });
-    };
-    core.engine.window_frames = Some(0);
-    for (key, flood) in floods.iter_mut().enumerate() {
-        send(&mut core, flood, key);
     }
-    quiet.0.write_all(&encode(&[ECHO, 0], b"small")).unwrap();
-    eventually("the small frame is read", || {
-        core.turn_after(Duration::from_millis(1));
-        core.engine.frames == 1
-    });
-    assert_eq!(quiet.receive().1, b"small");
-    send(&mut core, &mut quiet, FLOODS);
-    core.engine.window_frames = Some(2);
+    core.engine.window_frames = Some(1);
     core.turn();
-    assert_eq!((core.engine.frames, quiet.receive().1.len()), (2, 2000));
-    core.engine.window_frames = None;
-    eventually("the floods are read", || {
+    assert_eq!(core.conns[0].decoder.arrived(), Some(2996));
+    assert_eq!(core.conns[1].reading, NextSocketReadTrigger::Flooding);
+    assert!(core.queues.floods.due_ms().is_some());
+    eventually("the second has its turn", || {
         core.turn_after(Duration::from_millis(1));
-        core.engine.frames == 2 + FLOODS as u64
+        core.conns[1].decoder.arrived() == Some(2996)
+    });
+    core.engine.window_frames = Some(0);
+    for flood in &mut floods {
+        flood.0.write_all(&large[3000..]).unwrap();
+    }
+    eventually("both frames pass the full window", || {
+        core.turn_after(Duration::from_millis(1));
+        core.engine.frames == 2
     });
 }
 
