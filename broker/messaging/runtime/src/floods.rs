@@ -1,4 +1,4 @@
-//! Reads the connections that publish a lot, while the engine's publish window has room.
+//! Decides when the connections that publish a lot are read, by the engine's publish window.
 //!
 //! A connection *floods* if it has much to send while the window is full. Its bytes then stay in its
 //! socket until its turn, which is good for one portion of small frames or for one large frame. A
@@ -6,11 +6,15 @@
 
 use std::collections::VecDeque;
 
-use super::conn::NextSocketReadTrigger;
-use super::contract::{Now, PerCoreBrokerEngine, PerCoreStorageIo};
-use super::core::PerCoreEventLoop;
-use super::queues::STRETCH_US;
+use slab::Slab;
+use vela_engine::contract::InFlightPublishStats;
+
+use super::conn::Conn;
+use super::contract::Now;
 use super::reactor::SocketToken;
+
+/// The state of the engine's publish window, if it has one.
+type Window = Option<InFlightPublishStats>;
 
 /// A connection has rested if it begins a frame this many milliseconds after the broker last let it
 /// continue. A producer that only waited for the broker continues sooner.
@@ -27,7 +31,7 @@ const BURST_BYTES: usize = 1 << 20;
 const LARGE_BYTES: usize = 32 << 10;
 /// The bytes that are read to learn the size of a frame that may be large. More would give that
 /// frame memory long before its turn.
-const PROBE_BYTES: usize = 1 << 10;
+pub(super) const PROBE_BYTES: usize = 1 << 10;
 
 /// One connection's relation to the window.
 #[derive(Debug, Default)]
@@ -38,13 +42,19 @@ pub(super) struct FloodHistory {
     burst: usize,
     /// Whether the current frame is read to its end, whatever the window's state.
     is_passing: bool,
-    expects_large: bool,
+    /// Whether the next read takes only [`PROBE_BYTES`] while the window is full.
+    pub(super) expects_large: bool,
 }
 
 impl FloodHistory {
     fn note_bytes(&mut self, bytes: usize, now: Now) {
         self.burst = self.burst.saturating_add(bytes);
         self.note_resumed(now);
+    }
+
+    pub(super) fn begin_turn(&mut self, now: Now) {
+        self.note_bytes(BURST_BYTES, now);
+        self.expects_large = false;
     }
 
     /// Records that the broker lets the connection continue.
@@ -111,156 +121,90 @@ impl FloodQueue {
         let first = self.grants.first().filter(|_| !self.waiting.is_empty());
         first.map(|grant| grant.until_ms)
     }
-}
 
-impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Returns the number of unread bytes from which a connection floods. Returns `None` if the
     /// window has room and no connection waits for it.
     #[inline]
-    pub(super) fn flood_size(&self) -> Option<usize> {
-        let window = self.engine.window()?;
-        (window.room == 0 || !self.queues.floods.waiting.is_empty()).then_some(window.burst)
+    pub(super) fn flood_size(&self, window: Window) -> Option<usize> {
+        let window = window?;
+        (window.room == 0 || !self.waiting.is_empty()).then_some(window.burst)
     }
 
-    /// Makes a flooding connection wait for the window. Returns whether it waits.
-    #[inline]
-    pub(super) fn queue_if_flooding(&mut self, key: usize, now: Now) -> bool {
-        (self.flood_size()).is_some_and(|least| self.queue_if_larger(key, least, now))
-    }
-
-    fn queue_if_larger(&mut self, key: usize, least: usize, now: Now) -> bool {
-        let passing = self.engine.window().map_or(0, |it| it.passing);
-        let Some(conn) = self.conns.get_mut(key) else {
+    /// Returns whether a connection must not be read before its turn.
+    pub(super) fn needs_turn(&mut self, conn: &mut Conn, window: Window, now: Now) -> bool {
+        let (Some(least), false) = (self.flood_size(window), conn.flood.is_passing) else {
             return false;
         };
-        if conn.flood.is_passing {
-            return false;
-        }
         let announced = conn.decoder.announced().filter(|it| *it >= least);
         let bytes = announced.unwrap_or_else(|| conn.unread());
         if bytes < least {
             return false;
         }
-        let flood = &mut conn.flood;
+        let (flood, passing) = (&mut conn.flood, window.map_or(0, |it| it.passing));
         if passing > 0 && flood.burst < BURST_BYTES {
             if conn.decoder.is_between_frames() && (flood.burst == 0 || flood.expects_large) {
                 flood.note_bytes(PROBE_BYTES, now);
                 flood.expects_large = true;
                 return false;
             }
-            if announced >= Some(LARGE_BYTES) && self.queues.floods.try_pass(bytes, passing, now) {
+            if announced >= Some(LARGE_BYTES) && self.try_pass(bytes, passing, now) {
                 flood.note_bytes(bytes, now);
                 flood.let_pass();
                 return false;
             }
         }
-        self.await_turn(key, now)
+        true
     }
 
-    /// Returns the most bytes that may be read from a connection before it is judged again.
-    #[inline]
-    pub(super) fn probe_limit(&self, key: usize) -> usize {
-        let is_probed = (self.conns.get(key))
-            .is_some_and(|it| it.flood.expects_large && it.decoder.is_between_frames());
-        match is_probed && self.flood_size().is_some() {
-            true => PROBE_BYTES,
-            false => usize::MAX,
-        }
-    }
-
-    /// Returns false for a connection without producers, which never waits.
-    fn await_turn(&mut self, key: usize, now: Now) -> bool {
-        let Some(conn) = self.conns.get_mut(key) else {
-            return false;
-        };
-        let waits = (conn.id).is_some_and(|id| self.engine.await_window(id, true, now));
-        if waits {
-            conn.reading = NextSocketReadTrigger::Flooding;
-            let token = conn.token;
-            self.leave_express_lane(key, now);
-            self.queue_flood(token, now);
-        }
-        waits
-    }
-
-    pub(super) fn queue_flood(&mut self, token: SocketToken, now: Now) {
-        let waiting = &mut self.queues.floods.waiting;
-        waiting.push_back(token);
+    pub(super) fn push(&mut self, token: SocketToken, conns: &Slab<Conn>) {
+        self.waiting.push_back(token);
         // During an outage, clients keep reconnecting, and nothing else removes their entries.
-        if waiting.len() > 4 * self.conns.len() {
-            let token_at = |key| self.conns.get(key as usize).map(|conn| conn.token);
-            waiting.retain(|token| token_at(token.key) == Some(*token));
+        if self.waiting.len() > 4 * conns.len() {
+            self.waiting.retain(|it| find(conns, *it).is_some());
         }
-        self.watch(token.key as usize, now);
     }
 
     #[inline]
-    pub(super) fn may_read_floods(&self) -> bool {
-        let floods = &self.queues.floods;
-        !floods.waiting.is_empty()
-            && (self.engine.window()).is_none_or(|it| it.room > floods.granted)
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
     }
 
-    /// Gives turns to the waiting connections until the window is full or the time is up.
-    pub(super) fn read_floods(&mut self, now: Now) {
-        if self.queues.floods.waiting.is_empty() {
-            return;
-        }
-        self.end_grants(now);
-        let until_us = self.clock.us() + STRETCH_US;
-        while self.may_read_floods()
-            && let Some(token) = self.queues.floods.waiting.pop_front()
-        {
-            self.give_turn(token, now);
-            if self.clock.us() >= until_us {
-                return;
-            }
-        }
+    #[inline]
+    pub(super) fn has_turn(&self, window: Window) -> bool {
+        !self.is_empty() && window.is_none_or(|it| it.room > self.granted)
     }
 
-    fn end_grants(&mut self, now: Now) {
-        let floods = &mut self.queues.floods;
-        floods.grants.retain(|grant| {
-            let conn = self.conns.get(grant.token.key as usize);
-            now.ms < grant.until_ms
-                && conn.is_some_and(|it| it.token == grant.token && it.flood.is_passing)
-        });
-        floods.granted = floods.grants.iter().map(|grant| grant.bytes).sum();
+    pub(super) fn next_turn(&mut self, window: Window) -> Option<SocketToken> {
+        self.has_turn(window).then(|| self.waiting.pop_front())?
     }
 
-    fn give_turn(&mut self, token: SocketToken, now: Now) {
-        let (key, frames) = (token.key as usize, self.read_counts.frames);
-        let Some(conn) = self.conns.get_mut(key) else {
+    /// Lets the incomplete frame of a connection that has had its turn be read to its end.
+    pub(super) fn grant(&mut self, conn: &mut Conn, now: Now) {
+        let Some(bytes) = conn.decoder.announced() else {
             return;
         };
-        let Some(id) = conn.id.filter(|_| conn.token == token) else {
-            return;
-        };
-        conn.flood.note_bytes(BURST_BYTES, now);
-        conn.flood.expects_large = false;
-        if conn.reading == NextSocketReadTrigger::Flooding {
-            conn.reading = NextSocketReadTrigger::Held;
-            self.engine.await_window(id, false, now);
-            self.read_unbatched(key, self.engine.serves_in_small_parts(), now);
-        }
-        self.feed_resumed(key, now);
-        if self.read_counts.frames == frames
-            && let Some(conn) = self.conns.get_mut(key)
-            && let Some(bytes) = conn.decoder.announced()
-        {
-            conn.flood.let_pass();
-            // Thousands of silent frames can wait for memory, and must not take a grant each.
-            if !conn.inbound.may_be_silent() {
-                let (floods, until_ms) = (&mut self.queues.floods, now.ms + GRANT_MS);
-                floods.granted += bytes;
-                floods.grants.push(Grant {
-                    token,
-                    bytes,
-                    until_ms,
-                });
-            }
+        conn.flood.let_pass();
+        // Thousands of silent frames can wait for memory, and must not take a grant each.
+        if !conn.inbound.may_be_silent() {
+            self.granted += bytes;
+            self.grants.push(Grant {
+                token: conn.token,
+                bytes,
+                until_ms: now.ms + GRANT_MS,
+            });
         }
     }
+
+    /// Ends the grants of frames that are complete or late.
+    pub(super) fn end_grants(&mut self, conns: &Slab<Conn>, now: Now) {
+        let is_arriving = |token| find(conns, token).is_some_and(|it| it.flood.is_passing);
+        (self.grants).retain(|grant| now.ms < grant.until_ms && is_arriving(grant.token));
+        self.granted = self.grants.iter().map(|grant| grant.bytes).sum();
+    }
+}
+
+fn find(conns: &Slab<Conn>, token: SocketToken) -> Option<&Conn> {
+    conns.get(token.key as usize).filter(|it| it.token == token)
 }
 
 #[cfg(test)]

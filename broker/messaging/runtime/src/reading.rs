@@ -2,10 +2,11 @@
 //! triggers each connection's next read.
 
 use super::conn::{
-    ConnectionPhase, FrameProcessingResult, NextSocketReadTrigger, SocketReadResult,
+    Conn, ConnectionPhase, FrameProcessingResult, NextSocketReadTrigger, SocketReadResult,
 };
 use super::contract::{ConnId, Now, PerCoreBrokerEngine, PerCoreStorageIo};
 use super::core::PerCoreEventLoop;
+use super::floods::PROBE_BYTES;
 use super::memory::SocketReadBuffer;
 use super::queues::STRETCH_US;
 use super::reactor::{
@@ -129,7 +130,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         true
     }
 
-    pub(super) fn feed_resumed(&mut self, key: usize, now: Now) {
+    fn feed_resumed(&mut self, key: usize, now: Now) {
         if let Some(conn) = self.conns.get_mut(key)
             && std::mem::take(&mut conn.resumed)
         {
@@ -252,6 +253,74 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         }
     }
 
+    #[inline]
+    fn flood_size(&self) -> Option<usize> {
+        self.queues.floods.flood_size(self.engine.window())
+    }
+
+    /// Makes a flooding connection wait for the publish window. Returns whether it waits.
+    fn queue_if_flooding(&mut self, key: usize, now: Now) -> bool {
+        if self.flood_size().is_some()
+            && let Some(conn) = self.conns.get_mut(key)
+            && (self.queues.floods).needs_turn(conn, self.engine.window(), now)
+            && (conn.id).is_some_and(|id| self.engine.await_window(id, true, now))
+        {
+            conn.reading = NextSocketReadTrigger::Flooding;
+            let token = conn.token;
+            self.leave_express_lane(key, now);
+            self.queue_flood(token, now);
+            return true;
+        }
+        false
+    }
+
+    fn queue_flood(&mut self, token: SocketToken, now: Now) {
+        self.queues.floods.push(token, &self.conns);
+        self.watch(token.key as usize, now);
+    }
+
+    #[inline]
+    pub(super) fn may_read_floods(&self) -> bool {
+        !self.queues.floods.is_empty() && self.queues.floods.has_turn(self.engine.window())
+    }
+
+    /// Gives turns to the flooding connections until the window is full or the time is up.
+    pub(super) fn read_floods(&mut self, now: Now) {
+        if self.queues.floods.is_empty() {
+            return;
+        }
+        self.queues.floods.end_grants(&self.conns, now);
+        let until_us = self.clock.us() + STRETCH_US;
+        while let Some(token) = self.queues.floods.next_turn(self.engine.window()) {
+            self.give_turn(token, now);
+            if self.clock.us() >= until_us {
+                return;
+            }
+        }
+    }
+
+    fn give_turn(&mut self, token: SocketToken, now: Now) {
+        let (key, frames) = (token.key as usize, self.read_counts.frames);
+        let Some(conn) = self.conns.get_mut(key) else {
+            return;
+        };
+        let Some(id) = conn.id.filter(|_| conn.token == token) else {
+            return;
+        };
+        conn.flood.begin_turn(now);
+        if conn.reading == NextSocketReadTrigger::Flooding {
+            conn.reading = NextSocketReadTrigger::Held;
+            self.engine.await_window(id, false, now);
+            self.read_unbatched(key, self.engine.serves_in_small_parts(), now);
+        }
+        self.feed_resumed(key, now);
+        if self.read_counts.frames == frames
+            && let Some(conn) = self.conns.get_mut(key)
+        {
+            self.queues.floods.grant(conn, now);
+        }
+    }
+
     /// Adds a read to the batch of socket calls. The read only peeks (`MSG_PEEK`) if the next
     /// periodic batched read (tick) will probably read this connection and discard the peeked
     /// bytes.
@@ -327,11 +396,15 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Returns the maximum bytes to read from a connection at once: its fair share of the core's
     /// limit on SENDs without a receipt. Further frames would only wait in the connection's queue.
     fn share(&self, key: usize) -> usize {
-        (self.engine.publish_share().max(SHARE_MIN)).min(self.probe_limit(key))
+        let is_probed = |conn: &Conn| conn.flood.expects_large && conn.decoder.is_between_frames();
+        match self.conns.get(key).is_some_and(is_probed) && self.flood_size().is_some() {
+            true => PROBE_BYTES,
+            false => self.engine.publish_share().max(SHARE_MIN),
+        }
     }
 
     /// Reads one connection without batching, up to its read quota.
-    pub(super) fn read_unbatched(&mut self, key: usize, fair: bool, now: Now) {
+    fn read_unbatched(&mut self, key: usize, fair: bool, now: Now) {
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {
             return;
         };
