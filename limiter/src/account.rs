@@ -310,10 +310,12 @@ impl Account {
 
     /// Returns whether `bytes` more would leave a quarter of the memory below the
     /// [full mark](Self::full_mark) free. State that a client can do without needs that much room, so
-    /// that it never causes the refusal of other requests.
+    /// that it never causes the refusal of other requests. Buffers do not count, because they
+    /// [give way](Self::left_for_buffers) to state.
     #[must_use]
     pub fn has_spare_room(&self, bytes: u64) -> bool {
-        self.needed().saturating_add(bytes) <= self.full_mark() / 4 * 3
+        let state = self.needed().saturating_sub(self.held(Kind::Buffers));
+        state.saturating_add(bytes) <= self.full_mark() / 4 * 3
     }
 
     /// Checks whether `owner` may be granted `bytes` more memory, without recording them as used.

@@ -100,6 +100,14 @@ fn buffers_do_not_use_up_the_reserve_of_small_owners() {
 }
 
 #[test]
+fn a_cache_does_not_take_the_room_of_optional_state() {
+    let account = Account::new(128 * MIB);
+    let _cache = account.charge(Kind::Buffers, Owner::BROKER, 26 * MIB);
+    account.set_other(50 * MIB);
+    assert!(account.has_spare_room(22 * MIB) && !account.has_spare_room(23 * MIB));
+}
+
+#[test]
 fn promised_memory_is_given_to_nobody_else() {
     let (account, mut promise) = (Account::new(128 << 20), super::Promise::default());
     let has_room = |kind| account.has_room(kind, Owner::tenant("a"), 1);
