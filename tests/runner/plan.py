@@ -110,10 +110,11 @@ FULL = [
                TEST_ENV_VELA_IO_URING="off"), Kind.TIMED, "conformance", AFTER_LIST),
     Step("faults", "vela-bench notices each fault between it and the broker",
          pytest("bench/tests/test_faults.py"), Kind.TIMED, "faults"),
+    # Its loads fill both cores. Beside the simulation, the healthy clients would be too slow to count as healthy.
     Step("mixed", "memory, disk and healthy clients in four drawn installations with every offender, a kill, a start and a check",
          'tests/isolation/run scripts/overload mixed --seed 15 49 231 --time-scale 25 --patience 120 --logs "$REPORTS" && '
          'tests/isolation/run scripts/overload mixed --seed 459 --no-offenders --time-scale 25 --patience 120 --logs "$REPORTS"',
-         Kind.TIMED, "compare"),
+         Kind.COMPUTES, "compare", AFTER_LIST),
     Step("some-applications", "three random applications that have found lost messages",
          f"{APPLICATIONS} --site single --seed 3 11 15", Kind.TIMED, "applications", (*AFTER_DOWNLOADS, "compile")),
     Step("draws", "random applications draw each option, policy and setting; their rules notice violations",
