@@ -354,8 +354,12 @@ impl<O: Copy + Ord> FramePool<O> {
         recent.any(|it| it.0 == mark)
     }
 
-    /// Takes the unknown senders of frames with the mark of a silent one out of the express queue.
+    /// Takes the unknown senders of frames with the mark of a silent one out of the express queue. A
+    /// single one keeps its trial, because it delays the others only once.
     fn sift(&mut self, mark: Mark, now_ms: u64) {
+        if self.unknown.get(&mark).is_none_or(|it| it.len() == 1) {
+            return;
+        }
         for owner in self.unknown.remove(&mark).unwrap_or_default() {
             if let Some(mut frame) = self.take(owner) {
                 frame.request.speed = SenderSpeed::Slow;

@@ -299,16 +299,12 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             }
             let claim = self.memory.admit(&mut self.engine, key, conn, total, now);
             if let FrameClaim::Admitted(lane) = claim {
-                // Waiting for the publish window would keep the memory of that lane from others.
+                let is_large = capacity > SMALL_FRAME && rule == SocketReadMode::Read;
                 if lane == Lane::Express {
+                    // Waiting for the publish window would keep that lane's memory from others.
                     conn.flood.let_pass();
-                }
-                // Growing in steps would copy megabytes in one loop iteration.
-                if lane == Lane::Main
-                    && capacity > SMALL_FRAME
-                    && rule == SocketReadMode::Read
-                    && self.memory.has_room_for(total)
-                {
+                } else if is_large && self.memory.has_room_for(total) {
+                    // Growing in steps would copy megabytes in one loop iteration.
                     conn.decoder.reserve_frame();
                 }
                 return Some(source);
@@ -403,7 +399,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             let pool = self.memory.pool_mut(is_unauthenticated);
             while let Some(key) = pool.next_expired(now.ms) {
                 match self.conns.get_mut(key) {
-                    Some(conn) => conn.park(key, pool),
+                    Some(conn) => conn.park(key, pool, now),
                     None => {
                         broken!("a pool has a frame of the closed connection {key}");
                         pool.release(key, now.ms);

@@ -6,6 +6,11 @@ use super::PerCoreInboundMemory;
 use crate::conn::{Conn, NextSocketReadTrigger};
 use crate::contract::{InboundStatus, Now, PerCoreBrokerEngine};
 
+/// A sender has kept up with a trial if so many bytes arrived during it, the last of them within
+/// [`KEPT_UP_MS`]. Its socket is then empty by chance, and the broker may be the slower side.
+const KEPT_UP_BYTES: usize = 512 << 10;
+const KEPT_UP_MS: u64 = 100;
+
 /// What an incomplete frame has got from its pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameClaim {
@@ -23,6 +28,8 @@ pub(super) struct PooledFrame {
     pub(super) is_unauthenticated: bool,
     /// The announced size of the frame.
     total: u32,
+    /// The bytes that had arrived when the frame last asked for memory.
+    arrived: u32,
 }
 
 impl PooledFrame {
@@ -60,8 +67,10 @@ impl PerCoreInboundMemory {
             claim: FrameClaim::Parked,
             is_unauthenticated: conn.unauthenticated.is_some(),
             total: total as u32,
+            arrived: 0,
         });
         if frame.claim == FrameClaim::Parked {
+            frame.arrived = conn.decoder.arrived().unwrap_or(0) as u32;
             let request = FrameRequest {
                 tenant: (conn.id).map_or(Owner::BROKER, |id| engine.publishing_tenant(id)),
                 speed: conn.inbound.speed,
@@ -103,13 +112,16 @@ impl PerCoreInboundMemory {
 }
 
 impl Conn {
-    pub(super) fn park(&mut self, key: usize, pool: &mut FramePool<usize>) {
+    pub(super) fn park(&mut self, key: usize, pool: &mut FramePool<usize>, now: Now) {
         // Bytes below a raised low-water mark do not count, because they do not wake the core.
         let is_awaited = matches!(
             self.reading,
             NextSocketReadTrigger::Armed | NextSocketReadTrigger::Ticked
         ) && (self.trickles() || !self.has_unread());
-        let is_blamed = is_awaited && !self.inbound.is_internal;
+        let before = self.inbound.frame.map_or(0, |it| it.arrived as usize);
+        let has_kept_up = self.decoder.arrived() >= Some(before + KEPT_UP_BYTES)
+            && now.ms < self.inbound.moved_ms + KEPT_UP_MS;
+        let is_blamed = is_awaited && !has_kept_up && !self.inbound.is_internal;
         let silent_since_ms = is_blamed.then_some(self.inbound.moved_ms);
         pool.park(key, self.decoder.retained() as u64, silent_since_ms);
         if let Some(frame) = &mut self.inbound.frame {
