@@ -22,11 +22,14 @@ const OWN_BYTES: usize = 64 << 10;
 /// Twice the size of the official clients' default batches. A socket may keep such a batch for its
 /// application until memory is full, and a larger one only while memory has room to spare.
 const USUAL_BATCH_BYTES: usize = 256 << 10;
-/// While other messages wait for a pool, a WebSocket is closed if it holds memory there for this
-/// many seconds. The time begins anew when it releases a message, and when it has transferred
-/// `1 / HOLD_PARTS` of what it holds, and at least `HOLD_BYTES`.
+/// Timeout for a WebSocket that has reserved pool memory. If it expires while other messages wait
+/// for the pool, the WebSocket is closed. The timer restarts when the WebSocket releases a
+/// reservation, or has transferred enough bytes (see [`HOLD_PARTS`]).
 const HOLD_SECONDS: u64 = 5;
+/// To restart its timer, a WebSocket must transfer `1 / HOLD_PARTS` of its reserved bytes, and at
+/// least [`HOLD_BYTES`].
 const HOLD_PARTS: usize = 6;
+/// The minimum number of transferred bytes that restarts a WebSocket's timer.
 const HOLD_BYTES: usize = 1 << 20;
 /// Seconds that a message larger than the gateway's memory pool waits for free broker memory. After
 /// that, its WebSocket is closed.
