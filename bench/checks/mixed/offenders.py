@@ -97,8 +97,14 @@ class SilentFrames(Offender):
     MOST_SENT = 256 * MIB
 
     def prepare(self) -> None:
-        for _ in range(self.count):
-            self._connections.append(self.open_producer())
+        # In a cluster, each producer waits for a commit.
+        for first in range(0, self.count, REQUESTS_AT_ONCE):
+            opened = [Connection(self.target) for _ in range(min(REQUESTS_AT_ONCE, self.count - first))]
+            self._connections += opened
+            for connection in opened:
+                connection.write(producer(self.topic))
+            for connection in opened:
+                connection.take()
 
     def step(self, number: int, timer: Timer) -> None:
         halves = [send(bytes(size))[: min(size // 2, self.MOST_SENT // self.count)] for size in self.sizes]
