@@ -173,6 +173,7 @@ class Messages(Script):
     def step(self, number: int, timer: Timer) -> None:
         pair = self.pairs[number % len(self.pairs)]
         timer.client = f"a {'long-lived' if pair.is_long_lived else 'new'} {pair.PROTOCOL} client of {self._tenant}"
+        timer.topics = pair.topics
         pair.exchange(self.sizes[number % len(self.sizes)], timer)
 
 

@@ -28,6 +28,7 @@ class Wait(NamedTuple):
     began: float
     client: str
     what: str
+    topics: Sequence[str] = ()
 
     def __str__(self) -> str:
         return f"{self.client} waited {self.seconds:.2f} s for {self.what}"
@@ -38,12 +39,13 @@ class Timer:
 
     def __init__(self, client: str) -> None:
         self.client, self.what = client, "its start"
+        self.topics: Sequence[str] = ()
         self.finished: deque[Wait] = deque()
         self._open: Wait | None = None
 
     @contextmanager
     def waiting_for(self, what: str, since: float | None = None) -> Iterator[None]:
-        self.what, self._open = what, Wait(0, since or time.monotonic(), self.client, what)
+        self.what, self._open = what, Wait(0, since or time.monotonic(), self.client, what, self.topics)
         try:
             yield
         finally:
@@ -142,6 +144,7 @@ class ClientProcess(threading.Thread):
         super().__init__(daemon=True)
         self.waits: list[Wait] = []
         self.longest: Wait | None = None
+        self.unfinished: list[Wait] = []
         self._scripts, self._states, self._tours, self._ending = scripts, [State()] * len(scripts), 0, ""
         self._child = spawn([sys.executable, "-c", f"from {__name__} import serve; serve()"], stdin=subprocess.PIPE,
                             stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)})
@@ -163,13 +166,13 @@ class ClientProcess(threading.Thread):
 
     def run(self) -> None:
         assert self._child.stdout
-        unfinished = []
         with self._child.stdout as lines:
             for states, finished, unfinished in (json.loads(line) for line in lines if line.endswith(b"\n")):
                 self.waits += map(Wait._make, finished)
-                self.longest = max(filter(None, [self.longest, *map(Wait._make, finished + unfinished)]), default=None)
+                self.unfinished = list(map(Wait._make, unfinished))
+                self.longest = max(filter(None, [self.longest, *map(Wait._make, finished), *self.unfinished]), default=None)
                 self._states = list(map(State._make, states))
-        self.waits += map(Wait._make, unfinished)
+        self.waits += self.unfinished
         if status := self._child.wait():
             self._ending = f"the clients' process has ended with {status}"
 

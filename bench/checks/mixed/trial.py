@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import http.client
+import json
 import subprocess
 import time
 from collections.abc import Callable, Coroutine
@@ -28,7 +29,8 @@ FAILURES = (*NO_ANSWER, Unable, RuntimeError, TimedOut, subprocess.TimeoutExpire
 
 
 class Trial:
-    """`timeline` gets a line for each scrape and for each healthy client's longest wait, and the brokers' diagnoses after a failure."""
+    """`timeline` gets a line for each scrape and for each healthy client's longest wait, the diagnosis of waits that
+    are about to take too long, and the brokers' diagnoses after a failure."""
 
     def __init__(self, installation: Installation, args: argparse.Namespace, site: Site, timeline: TextIO) -> None:
         self._installation, self._args, self._site, self._timeline = installation, args, site, timeline
@@ -132,6 +134,7 @@ class Trial:
                 # A broker that is short of memory may refuse a scrape.
                 with suppress(*NO_ANSWER):
                     await self._scrape()
+                    await self._diagnose()
                 require(all(broker.running for broker in self._site.brokers), "a broker has ended")
                 for each in self._clients:
                     each.require_progress(self._args.patience)
@@ -159,6 +162,14 @@ class Trial:
                 self._histories.setdefault(broker.pid, []).append(sample)
                 print(f"{broker.log_path.stem} {sample}; {sample.refusals:.0f} refusals, turn {sample.longest_turn * 1000:.0f} ms, "
                       f"{sample.waits}", file=self._timeline, flush=True)
+
+    async def _diagnose(self) -> None:
+        waits = (wait for each in self._healthy for wait in each.unfinished if wait.topics)
+        if (wait := max(waits, default=None)) and wait.seconds > MOST_SECONDS * self._args.time_scale * 0.7:
+            for topic in wait.topics:
+                text = await asyncio.to_thread(self._site.owner(topic).http, f"/admin/v2/brokers/why?topic={topic}")
+                causes = [each["sentence"] for each in json.loads(text)["findings"] if each["state"] != "ok"]
+                print(f"why at {self._moment()}: {wait}:", *causes, file=self._timeline)
 
     def _use(self) -> Use:
         used = [(each.topics_in_use, each.application) for each in self._clients]
