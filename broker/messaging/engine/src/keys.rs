@@ -91,9 +91,9 @@ slot_keys! {
     /// Identifies a connection in the memory pool for outgoing deliveries. Valid while the
     /// connection has consumers on the core.
     OutletKey;
-    /// Identifies a tenant in the memory pool for outgoing deliveries. Valid while the tenant has
-    /// consumers on the core.
-    TenantKey;
+    /// Identifies a tenant or a namespace in the memory pool for outgoing deliveries. Valid while
+    /// it has consumers on the core.
+    OutputGroupKey;
     /// Identifies a set of a subscription's consumers that have identical message filters.
     FilterKey;
 }

@@ -9,12 +9,13 @@
 //!   tenant holds. So a large entry leaves memory for smaller entries, and a tenant leaves memory
 //!   for other tenants.
 //!
-//! A consumer that fails either condition waits. Tenants are served round-robin, and within a
-//! tenant, entries of similar size keep their order. One connection per core may *overdraw* the
-//! pool, so that no entry waits forever. A consumer that reaches the front of the queue gets a
+//! A consumer that fails either condition waits. Tenants are served round-robin, and so are a
+//! tenant's namespaces. Within a namespace, entries of similar size keep their order. A few
+//! connections may *overdraw* the pool, so that no entry waits forever. A consumer that reaches the front of the queue gets a
 //! *grant*, which reserves the memory while its entry is read.
 
 mod review;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -25,7 +26,7 @@ use vela_limiter::{Account, Owner};
 
 use crate::client::ClientSessionRef;
 use crate::keys::{
-    ConsumerKey, KeyedSlab, OutletKey, SlabKey, SubscriptionKey, TenantKey, TopicKey,
+    ConsumerKey, KeyedSlab, OutletKey, OutputGroupKey, SlabKey, SubscriptionKey, TopicKey,
 };
 use crate::name::{TopicDomain, TopicName};
 
@@ -67,16 +68,17 @@ fn size_class(bytes: usize) -> u8 {
     ((bytes >> 8).max(1).ilog2() / 2) as u8
 }
 
-/// A consumer's place in the queue for output memory, as a key that sorts by tenant, entry size
+/// A consumer's place in the queue for output memory, as a key that sorts by namespace, entry size
 /// class and arrival order.
-type OutputMemoryWaiterKey = (TenantKey, u8, u64, OutletKey);
+type OutputMemoryWaiterKey = (OutputGroupKey, u8, u64, OutletKey);
 
-/// The memory for outgoing deliveries that one connection's consumers use, within one tenant and
-/// topic domain.
+/// The memory for outgoing deliveries that one connection's consumers use, within one namespace
+/// and topic domain.
 #[derive(Debug)]
 struct ConnectionOutputMemoryUsage {
     session: ClientSessionRef,
-    tenant: TenantKey,
+    tenant: OutputGroupKey,
+    namespace: OutputGroupKey,
     domain: TopicDomain,
     consumers: u32,
     /// Number of the connection's consumers that are waiting for output memory or hold a
@@ -89,8 +91,9 @@ struct ConnectionOutputMemoryUsage {
     is_silent: bool,
 }
 
+/// The output memory of a tenant or of a namespace.
 #[derive(Debug)]
-struct TenantOutputMemoryUsage {
+struct GroupOutputMemoryUsage {
     owner: Owner,
     outlets: u32,
     held: usize,
@@ -117,6 +120,7 @@ pub(crate) struct OutputPool {
     /// The size of the whole output memory pool, and this core's equal part of it, in bytes.
     size: usize,
     part: usize,
+    cores: u64,
     /// The bytes of output memory that this core holds, and the amount last reported to the
     /// broker-wide memory accounting.
     used: usize,
@@ -125,9 +129,9 @@ pub(crate) struct OutputPool {
     holders: usize,
     overdrafts: Vec<OutletKey>,
     outlets: KeyedSlab<OutletKey, ConnectionOutputMemoryUsage>,
-    by_session: FxHashMap<(ClientSessionRef, TenantKey, TopicDomain), OutletKey>,
-    tenants: KeyedSlab<TenantKey, TenantOutputMemoryUsage>,
-    by_owner: FxHashMap<Owner, TenantKey>,
+    by_session: FxHashMap<(ClientSessionRef, OutputGroupKey, TopicDomain), OutletKey>,
+    groups: KeyedSlab<OutputGroupKey, GroupOutputMemoryUsage>,
+    by_owner: FxHashMap<Owner, OutputGroupKey>,
     /// The consumers that wait for output memory, each with the size of its next entry.
     waiting: BTreeMap<OutputMemoryWaitQueuePosition, (PerCoreConsumerKey, usize)>,
     tickets: BTreeMap<PerCoreConsumerKey, OutputMemoryWaitQueuePosition>,
@@ -139,7 +143,7 @@ pub(crate) struct OutputPool {
     /// memory, and nothing has changed since.
     is_settled: bool,
     /// A counter that orders both the consumers that wait for output memory and the round-robin
-    /// service of tenants.
+    /// service of tenants and namespaces.
     serial: u64,
     grants: BTreeMap<PerCoreConsumerKey, OutputMemoryReservation>,
     review_at: u64,
@@ -170,6 +174,7 @@ impl OutputPool {
     pub(crate) fn resize(&mut self, part: u64, cores: u16) {
         (self.part, self.is_settled) = (part as usize, false);
         self.size = self.part * usize::from(cores.max(1));
+        self.cores = cores.max(1).into();
         self.report();
     }
 
@@ -210,30 +215,33 @@ impl OutputPool {
     /// Registers a consumer of this session with the output memory pool, and returns the key of the
     /// connection's record in the pool.
     pub(crate) fn join(&mut self, session: ClientSessionRef, topic: &TopicName) -> OutletKey {
-        let (owner, domain) = (Owner::tenant(topic.tenant()), topic.domain());
-        let tenant = *self.by_owner.entry(owner).or_insert_with(|| {
-            self.tenants.insert(TenantOutputMemoryUsage {
-                owner,
-                outlets: 0,
-                held: 0,
-                last_turn: 0,
+        // No tenant has the name of a namespace, which contains a slash.
+        let [tenant, namespace] = [topic.tenant(), topic.namespace()].map(|name| {
+            let owner = Owner::tenant(name);
+            *self.by_owner.entry(owner).or_insert_with(|| {
+                self.groups.insert(GroupOutputMemoryUsage {
+                    owner,
+                    outlets: 0,
+                    held: 0,
+                    last_turn: 0,
+                })
             })
         });
-        let key = *self
-            .by_session
-            .entry((session, tenant, domain))
-            .or_insert_with(|| {
-                self.tenants[tenant].outlets += 1;
-                self.outlets.insert(ConnectionOutputMemoryUsage {
-                    session,
-                    tenant,
-                    domain,
-                    consumers: 0,
-                    queued: 0,
-                    held: 0,
-                    is_silent: false,
-                })
-            });
+        let domain = topic.domain();
+        let key = *(self.by_session.entry((session, namespace, domain))).or_insert_with(|| {
+            self.groups[tenant].outlets += 1;
+            self.groups[namespace].outlets += 1;
+            self.outlets.insert(ConnectionOutputMemoryUsage {
+                session,
+                tenant,
+                namespace,
+                domain,
+                consumers: 0,
+                queued: 0,
+                held: 0,
+                is_silent: false,
+            })
+        });
         self.outlets[key].consumers += 1;
         key
     }
@@ -250,13 +258,14 @@ impl OutputPool {
         if self.outlets[key].consumers == 0
             && let Some(gone) = self.outlets.remove(key)
         {
-            self.by_session
-                .remove(&(gone.session, gone.tenant, gone.domain));
-            self.tenants[gone.tenant].outlets -= 1;
-            if self.tenants[gone.tenant].outlets == 0
-                && let Some(tenant) = self.tenants.remove(gone.tenant)
-            {
-                self.by_owner.remove(&tenant.owner);
+            (self.by_session).remove(&(gone.session, gone.namespace, gone.domain));
+            for key in [gone.tenant, gone.namespace] {
+                self.groups[key].outlets -= 1;
+                if self.groups[key].outlets == 0
+                    && let Some(group) = self.groups.remove(key)
+                {
+                    self.by_owner.remove(&group.owner);
+                }
             }
         }
     }
@@ -288,7 +297,7 @@ impl OutputPool {
         let outlet = &self.outlets[key];
         // Require less spare output memory from a tenant that holds less than the entry's size, so
         // that its first entry needs only its own size to be free.
-        let held = self.tenants[outlet.tenant].held;
+        let held = self.groups[outlet.tenant].held;
         outlet.held + bytes <= self.window() || bytes + bytes.min(held) + held / 2 <= free
     }
 
@@ -357,14 +366,14 @@ impl OutputPool {
         who: PerCoreConsumerKey,
         bytes: usize,
     ) -> bool {
-        let (tenant, class, free) = (
-            self.outlets[outlet].tenant,
+        let (namespace, class, free) = (
+            self.outlets[outlet].namespace,
             size_class(bytes),
             self.report(),
         );
         let is_first = self.first_waiting(outlet, 0).is_none()
-            && (self.first_candidate(tenant, class))
-                .is_none_or(|it| (it.0, it.1) != (tenant, class));
+            && (self.first_candidate(namespace, class))
+                .is_none_or(|it| (it.0, it.1) != (namespace, class));
         if is_first && self.is_open(outlet) && self.has_room(outlet, bytes, free) {
             self.add(outlet, bytes);
             self.report();
@@ -389,16 +398,20 @@ impl OutputPool {
         queue.next().map(|(ticket, _)| *ticket)
     }
 
-    /// Returns the first consumer that is eligible for output memory in this tenant and entry size
-    /// class, or else the first in a later class or tenant.
-    fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<OutputMemoryWaiterKey> {
-        let from = (tenant, class, 0, OutletKey::new(0));
+    /// Returns the first consumer that is eligible for output memory in this namespace and entry
+    /// size class, or else the first in a later class or namespace.
+    fn first_candidate(
+        &self,
+        namespace: OutputGroupKey,
+        class: u8,
+    ) -> Option<OutputMemoryWaiterKey> {
+        let from = (namespace, class, 0, OutletKey::new(0));
         self.candidates.range(from..).next().copied()
     }
 
     fn candidate(&self, it: OutputMemoryWaitQueuePosition) -> OutputMemoryWaiterKey {
         (
-            self.outlets[it.outlet].tenant,
+            self.outlets[it.outlet].namespace,
             it.class,
             it.number,
             it.outlet,
@@ -492,7 +505,8 @@ impl OutputPool {
         outlet.held += bytes;
         if outlet.domain != TopicDomain::NonPersistent && !self.overdrafts.contains(&key) {
             self.used += bytes;
-            self.tenants[outlet.tenant].held += bytes;
+            self.groups[outlet.tenant].held += bytes;
+            self.groups[outlet.namespace].held += bytes;
         }
     }
 
@@ -507,11 +521,9 @@ impl OutputPool {
             self.overdrafts.retain(|it| *it != key || outlet.held > 0);
         } else if outlet.domain != TopicDomain::NonPersistent {
             subtract!(self.used, bytes, "output of a core");
-            subtract!(
-                self.tenants[outlet.tenant].held,
-                bytes,
-                "output of a tenant"
-            );
+            for group in [outlet.tenant, outlet.namespace] {
+                subtract!(self.groups[group].held, bytes, "output of a group");
+            }
         }
         self.is_settled = false;
         if outlet.queued > 0 {
@@ -520,80 +532,5 @@ impl OutputPool {
         if self.reported > self.used {
             self.report();
         }
-    }
-
-    /// Returns whether a waiting consumer may be able to get output memory, so that
-    /// [`Self::next_woken`] should be called.
-    #[inline]
-    pub(crate) fn has_work(&self) -> bool {
-        !self.candidates.is_empty() && !self.is_settled
-    }
-
-    /// Returns whether a tenant may take memory for one entry although the output memory pool is
-    /// full. A slow network link can keep such memory for minutes, so a second tenant may do the
-    /// same if the broker's memory allows. That tenant must hold less than its entry's `bytes`,
-    /// which shows that it has not filled the pool.
-    fn may_overdraw(&self, tenant: TenantKey, bytes: usize) -> bool {
-        let account = &self.account;
-        match self.overdrafts.as_slice() {
-            [] => true,
-            [first] => {
-                self.outlets[*first].tenant != tenant
-                    && self.tenants[tenant].held < bytes
-                    && account.used() < account.full_mark() + account.headroom() / 4
-            }
-            _ => false,
-        }
-    }
-
-    /// Chooses the next consumer to get output memory, and returns whether its entry must exceed
-    /// the free memory of the pool (overdraw it).
-    fn choose(&mut self, free: usize) -> Option<(OutputMemoryWaitQueuePosition, bool)> {
-        let (mut next, mut best) = (self.candidates.first().copied(), None);
-        while let Some(candidate @ (tenant, class, number, outlet)) = next {
-            if !self.is_open(outlet) {
-                self.candidates.remove(&candidate);
-                next = self.first_candidate(tenant, class);
-                continue;
-            }
-            let ticket = OutputMemoryWaitQueuePosition {
-                outlet,
-                class,
-                number,
-            };
-            let bytes = self.waiting.get(&ticket)?.1;
-            let overdraws = !self.has_room(outlet, bytes, free);
-            if !overdraws || self.may_overdraw(tenant, bytes) {
-                let rank = (self.tenants[tenant].last_turn, number, ticket, overdraws);
-                best = Some(best.map_or(rank, |best| rank.min(best)));
-            }
-            next = self.first_candidate(tenant, class + 1);
-        }
-        best.map(|(_, _, ticket, overdraws)| (ticket, overdraws))
-    }
-
-    /// Dequeues and returns the next waiting consumer that gets output memory. The caller must
-    /// dispatch to it immediately.
-    pub(crate) fn next_woken(&mut self) -> Option<PerCoreConsumerKey> {
-        let free = self.has_work().then(|| self.report())?;
-        let chosen = self.choose(free);
-        self.is_settled = chosen.is_none();
-        let (ticket, overdraws) = chosen?;
-        let ((who, bytes), key) = (self.end_wait(ticket)?, ticket.outlet);
-        let ConnectionOutputMemoryUsage { tenant, held, .. } = self.outlets[key];
-        self.tenants[tenant].last_turn = self.next_serial();
-        if overdraws {
-            self.release(key, held);
-            self.overdrafts.push(key);
-            self.add(key, held);
-        }
-        if bytes > 0 {
-            let portion = bytes.max(PORTION.min(self.window()));
-            self.add(key, portion);
-            self.grant(key, ticket.number, who, portion);
-            self.report();
-        }
-        self.nominate(key);
-        Some(who)
     }
 }

@@ -109,8 +109,17 @@ fn nobody_waits_or_is_closed_while_memory_is_free() {
 
 #[test]
 fn another_tenant_does_not_wait_for_slow_links() {
-    let (mut world, near) = (backlog(30, LARGE), "persistent://near/default/t");
-    world.apply_metadata("namespace/near/default", "{}");
+    passes_slow_links("near/default");
+}
+
+#[test]
+fn another_namespace_of_their_tenant_does_not_wait_for_slow_links() {
+    passes_slow_links("public/near");
+}
+
+fn passes_slow_links(namespace: &str) {
+    let (mut world, near) = (backlog(30, LARGE), &format!("persistent://{namespace}/t"));
+    world.apply_metadata(&format!("namespace/{namespace}"), "{}");
     crowd(&mut world, 30);
     assert!(world.engine(0).stats().consumers_awaiting_output > 0);
     let mut client = ScriptedClient::producing(&mut world, 0, near);

@@ -54,7 +54,7 @@ impl OutputPool {
                     .is_some_and(|(_, bytes)| !self.has_room(it.outlet, *bytes, free))
         };
         let short = Vec::from_iter(tickets.filter(|it| it.number <= last).filter(lacks_room));
-        let of_tenant = |outlet: &ConnectionOutputMemoryUsage| self.tenants[outlet.tenant].held;
+        let of_tenant = |outlet: &ConnectionOutputMemoryUsage| self.groups[outlet.tenant].held;
         let Some(least) = short
             .iter()
             .map(|it| of_tenant(&self.outlets[it.outlet]))
@@ -127,7 +127,7 @@ impl OutputPool {
             && sum(|it| it.held) == unwritten + granted
             && sum(|it| it.held * usize::from(it.domain != TopicDomain::NonPersistent)) as u64
                 == self.usage().0
-            && self.tenants.values().map(|it| it.held).sum::<usize>() == self.used
+            && self.groups.values().map(|it| it.held).sum::<usize>() == 2 * self.used
             && sum(|it| usize::from(it.held > 0)) == self.holders
             && sum(|it| it.queued as usize) == self.waiting.len() + self.grants.len()
             && !self.outlets.iter().any(is_forgotten);
