@@ -24,6 +24,13 @@ const ABANDONED_TIME: Duration = Duration::from_secs(60);
 /// about this long for the next event loop iteration.
 const LONG_LINK: Duration = Duration::from_millis(2);
 
+/// A socket that receives this many bytes without a pause of [`PAUSE_TIME`] gets the usual buffer
+/// size for [`WIDE_TIME`]. With its equal share among thousands of sockets, a large message would
+/// need hundreds of round trips.
+const BURST: u32 = 128 << 10;
+const PAUSE_TIME: Duration = Duration::from_millis(200);
+const WIDE_TIME: Duration = Duration::from_secs(1);
+
 /// The sizing state of one socket's receive buffer. All sizes are in bytes.
 pub(super) struct SocketReceiveBufferSizer {
     /// The desired buffer size, and the actual size that is charged to the budget.
@@ -36,6 +43,9 @@ pub(super) struct SocketReceiveBufferSizer {
     /// The bytes read since the time `since`.
     received: u32,
     since: Instant,
+    /// The bytes read before that time, since the last pause.
+    burst: u32,
+    wide_until: Instant,
 }
 
 impl SocketReceiveBufferSizer {
@@ -47,6 +57,8 @@ impl SocketReceiveBufferSizer {
             is_busy: false,
             received: 0,
             since: now,
+            burst: 0,
+            wide_until: now,
         }
     }
 
@@ -62,7 +74,7 @@ impl SocketReceiveBufferSizer {
             self.target = self.size;
             return Ok(());
         }
-        self.enlarge(budget, socket, USUAL.min(equal_share(budget)), false)
+        self.enlarge(budget, socket, USUAL.min(equal_share(budget)), 2)
     }
 
     /// Returns this socket's fair share of the memory budget for receive buffers, in bytes. A third
@@ -101,10 +113,15 @@ impl SocketReceiveBufferSizer {
         }
         let (now, target) = (Instant::now(), self.target as usize);
         let took = now - std::mem::replace(&mut self.since, now);
-        self.offered = self
-            .offered
-            .saturating_sub(std::mem::take(&mut self.received));
+        let received = std::mem::take(&mut self.received);
+        self.offered = self.offered.saturating_sub(received);
         self.set_busy(budget, took < BUSY_TIME);
+        let before = if took < PAUSE_TIME { self.burst } else { 0 };
+        self.burst = before.saturating_add(received);
+        if before < BURST && self.burst >= BURST && budget.receiving.get() < budget.pool() / 4 * 3 {
+            self.wide_until = now + WIDE_TIME;
+            return self.widen(budget, socket);
+        }
         if self.size > self.target {
             return self.follow_window(budget, socket);
         }
@@ -117,25 +134,37 @@ impl SocketReceiveBufferSizer {
             true => equal_share(budget).min(4 * target),
             false => 0,
         };
-        self.enlarge(budget, socket, wanted.max(USUAL), round_trip >= LONG_LINK)
+        let (wanted, share) = (wanted.max(USUAL), self.share(budget));
+        if share < wanted.min(budget.receive_max) {
+            budget.is_short.store(true, Relaxed);
+        }
+        let quarters = if round_trip >= LONG_LINK { 4 } else { 2 };
+        self.enlarge(budget, socket, wanted.min(share), quarters)
     }
 
-    /// Grows the receive buffer towards `wanted`. Low-latency links may use only half of the memory
-    /// budget for receive buffers. The rest is reserved for high-latency links, whose throughput
-    /// depends on the buffer size.
+    /// Gives the buffer its usual size, however many sockets are busy.
+    fn widen(&mut self, budget: &SocketBufferBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let usual = self.size.min(USUAL as u32);
+        if self.target < usual {
+            self.target = usual;
+            kernel::limit_window(socket, usual as usize)?;
+        }
+        self.enlarge(budget, socket, USUAL, 3)
+    }
+
+    /// Grows the receive buffer towards `wanted`, within so many `quarters` of the memory budget for
+    /// receive buffers. Low-latency links get two, or three for a burst. The rest is
+    /// reserved for high-latency links, whose throughput depends on the buffer size.
     fn enlarge(
         &mut self,
         budget: &SocketBufferBudget,
         socket: BorrowedFd<'_>,
         wanted: usize,
-        is_long: bool,
+        quarters: usize,
     ) -> io::Result<()> {
         let (wanted, before) = (wanted.min(budget.receive_max), self.size as usize);
-        let free =
-            (budget.pool() / if is_long { 1 } else { 2 }).saturating_sub(budget.receiving.get());
-        let size = wanted
-            .min(self.share(budget))
-            .min(before.max(budget.receive_min) + free / 2);
+        let free = (budget.pool() / 4 * quarters).saturating_sub(budget.receiving.get());
+        let size = wanted.min(before.max(budget.receive_min) + free / 2);
         if size.max(before) < wanted {
             budget.is_short.store(true, Relaxed);
         }
@@ -199,7 +228,8 @@ impl SocketReceiveBufferSizer {
             self.set_busy(budget, false);
         }
         let (share, pool, charged) = (self.share(budget), budget.pool(), budget.receiving.get());
-        if charged > pool / 3 && self.target as usize > share + share / 2 {
+        if charged > pool / 3 && self.target as usize > share + share / 2 && now >= self.wide_until
+        {
             let in_queue = kernel::received_memory(socket)?;
             self.offered = self
                 .offered
@@ -219,6 +249,11 @@ impl SocketReceiveBufferSizer {
             self.set_size(budget, self.target as usize);
         }
         Ok(())
+    }
+
+    #[cfg(test)]
+    pub(super) fn target(&self) -> u32 {
+        self.target
     }
 
     pub(super) fn release(&mut self, budget: &SocketBufferBudget) {

@@ -17,18 +17,24 @@ struct Connection {
 
 fn connections(limit_mib: u64, count: usize) -> (Arc<SocketBufferBudget>, Vec<Connection>) {
     let budget = SocketBufferBudget::new(Account::new(limit_mib << 20));
+    let listener = listener(&budget);
+    let all = (0..count).map(|_| connect(&budget, &listener)).collect();
+    (budget, all)
+}
+
+fn listener(budget: &SocketBufferBudget) -> TcpListener {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     budget.prepare(listener.as_fd());
-    let connect = |_| {
-        let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let near = Arc::new(listener.accept().unwrap().0);
-        near.set_nonblocking(true).unwrap();
-        near.set_nodelay(true).unwrap();
-        let share = budget.register(near.clone());
-        Connection { share, near, peer }
-    };
-    let all = (0..count).map(connect).collect();
-    (budget, all)
+    listener
+}
+
+fn connect(budget: &Arc<SocketBufferBudget>, listener: &TcpListener) -> Connection {
+    let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let near = Arc::new(listener.accept().unwrap().0);
+    near.set_nonblocking(true).unwrap();
+    near.set_nodelay(true).unwrap();
+    let share = budget.register(near.clone());
+    Connection { share, near, peer }
 }
 
 impl Connection {
@@ -142,6 +148,27 @@ fn a_buffer_shrinks_only_as_its_window_is_used_up() {
     while size(connection) > 4 * budget.receive_min {
         assert!(Instant::now() < deadline);
         connection.transfer();
+    }
+}
+
+#[test]
+fn a_burst_widens_its_buffer_for_a_while_beside_many_busy_sockets() {
+    let (budget, _) = connections(128, 0);
+    budget.count.fetch_add(4000, Relaxed);
+    budget.busy.fetch_add(4000, Relaxed);
+    budget.receiving.replace(0, budget.pool() / 2);
+    let connection = &mut connect(&budget, &listener(&budget));
+    let size = |it: &Connection| kernel::receive_buffer(it.near.as_fd()).unwrap();
+    let target = |it: &Connection| lock(&it.share.socket.receiving).target();
+    connection.share.received(64 << 10);
+    assert!(size(connection) <= 2 * budget.receive_min);
+    let before = Instant::now();
+    connection.share.received(128 << 10);
+    assert!(size(connection) >= 256 << 10);
+    for (seconds, is_wide) in [(0, true), (30, false)] {
+        budget.is_short.store(true, Relaxed);
+        budget.rebalance(before + Duration::from_secs(seconds));
+        assert_eq!(target(connection) >= 256 << 10, is_wide);
     }
 }
 
