@@ -124,6 +124,15 @@ class TestBytes:
             flood.wait_for(2)
             assert flood.ids() == [0, 1]
 
+    def test_of_equal_floods_are_confirmed_in_turn(self, slow_broker, load_on, topic):
+        """The memory for incomplete messages has room for a quarter of them."""
+        broker = slow_broker("--memory-limit", "128M", "--fault-sync-delay-millis", "50")
+        floods = [load_on(broker, topic) for _ in range(64)]
+        for flood in floods:
+            flood.publish([1], 8, size=MIB, together=1)
+        eventually(lambda: max(len(flood.receipts) for flood in floods) >= 6)
+        assert all(flood.receipts for flood in floods)
+
     def test_without_a_limit_hold_nobody(self, slow_broker, storage, load_on, topic):
         broker = slow_broker("--max-message-publish-buffer-size-in-mb", "-1", "--memory-fairness", "off")
         load = load_on(broker, topic)

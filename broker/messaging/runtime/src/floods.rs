@@ -218,3 +218,25 @@ impl FloodHistory {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn passing_frames_leave_room_for_smaller_ones_until_the_next_period() {
+        const MIB: usize = 1 << 20;
+        let mut queue = FloodQueue::default();
+        let mut passes = |bytes, ms| {
+            let now = Now {
+                ms,
+                ..Now::default()
+            };
+            queue.try_pass(bytes, 16 * MIB, now)
+        };
+        assert_eq!([0; 3].map(|ms| passes(5 * MIB, ms)), [true, true, false]);
+        assert_eq!((0..20).filter(|_| passes(MIB, 0)).count(), 5);
+        assert!(passes(200_000, PASSING_PERIOD_MS - 1));
+        assert!(passes(20 * MIB, PASSING_PERIOD_MS));
+    }
+}

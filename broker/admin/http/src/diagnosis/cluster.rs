@@ -359,6 +359,15 @@ mod tests {
     use vela_engine::cluster::ClusterBroker;
 
     #[test]
+    fn frames_that_wait_do_not_hide_the_one_that_holds_their_memory() {
+        let waiting = json!({ "state": "stopped", "reason": "incomplete-messages" });
+        let holder = json!({ "state": "slowed", "reason": "slow-message" });
+        let parts = [waiting, holder].map(|it| json!({ "findings": [it] }));
+        let joined = join(Vec::new(), parts.into(), 1);
+        assert_eq!(joined["findings"][0]["reason"], "slow-message");
+    }
+
+    #[test]
     fn the_most_serious_findings_of_all_brokers_are_kept() {
         let status = ClusterNodeStatus {
             journal_wait_ms: 2500,

@@ -191,6 +191,18 @@ fn long_namespaces_are_refused() {
 }
 
 #[test]
+fn the_refusal_of_too_many_symbols_names_the_limit() {
+    let parse = |count: usize| {
+        let symbols = Vec::from_iter((0..count).map(|it| format!("S{it}")));
+        let schema = json!({"type": "enum", "name": "E", "symbols": symbols});
+        ParsedAvroSchema::parse(schema.to_string().as_bytes())
+    };
+    assert!(parse(20_000).is_ok());
+    let error = parse(20_001).unwrap_err();
+    assert!(error.to_string().contains("over 20000 symbols"), "{error}");
+}
+
+#[test]
 fn a_symbol_twice_is_refused() {
     let schema = json!({"type": "enum", "name": "E", "symbols": ["a", "b", "a"]});
     let error = ParsedAvroSchema::parse(schema.to_string().as_bytes()).unwrap_err();
