@@ -326,6 +326,11 @@ impl World {
                 self.mail[usize::from(index * self.config.cores) + to].push_back(batch);
             }
         }
+        for step in effects.schema_steps {
+            let core = &mut self.cores[usize::from(index)];
+            core.engine.mail(index, vec![step.run()], now);
+            core.awake = true;
+        }
         self.authentications.extend(effects.authentications);
         if !self.verifier_paused {
             self.verify_credentials();

@@ -92,6 +92,8 @@ pub struct EngineIoRequests {
     pub arrived: Vec<(ConnId, SessionHandoffPayload)>,
     /// Credentials to verify.
     pub authentications: Vec<AuthRequest>,
+    /// Steps of schema checks, to run on another thread.
+    pub schema_steps: Vec<crate::SchemaCheckStep>,
     /// Messages to other cores, by core.
     pub mail: Vec<Vec<EngineMessage>>,
     /// Blocks to append to the write-ahead logs, each with its shard, in order.

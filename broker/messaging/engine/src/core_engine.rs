@@ -180,7 +180,6 @@ impl PerCoreBrokerEngine for Engine {
             }
         }
         self.run_messages(now);
-        self.schemas.next_turn(&mut self.cx, now);
         self.groups.share_out(&mut self.cx, now);
         self.host.apply_policies(&mut self.cx, now);
         self.run_messages(now);
@@ -190,7 +189,7 @@ impl PerCoreBrokerEngine for Engine {
         self.cx.window.end_turn(unanswered, limit, now.ms);
         let has_work = self.host.end_turn(&mut self.cx, now);
         self.work += std::mem::take(&mut self.cx.work) - std::mem::take(&mut self.cx.size_work);
-        has_work || waits || self.schemas.has_paused() || !self.cx.local.is_empty()
+        has_work || waits || !self.cx.local.is_empty()
     }
 
     fn follows_commits(&self) -> bool {

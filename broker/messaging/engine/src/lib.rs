@@ -87,6 +87,7 @@ pub use self::output::OutboundFrameQueue;
 pub use self::parts::ShardParts;
 use self::peers::PerCoreClusterState;
 pub use self::routing::ShardToCoreMap;
+pub use self::schema::SchemaCheckStep;
 use self::schema::registry::PerCoreSchemaRegistry;
 use self::session::{PerCoreSessions, moves};
 pub use self::settings::{PublishThrottleMode, ServiceAddress, Settings};
@@ -430,6 +431,7 @@ impl Engine {
             CpuCoreMessage::ShardsChanged => self.review_waiting(now),
             CpuCoreMessage::Peers(message) => self.for_peers(*message, now),
             CpuCoreMessage::Schema(request) => self.schemas.ask(cx, *request, now),
+            CpuCoreMessage::SchemaChecked(step) => self.schemas.checked(cx, *step, now),
             CpuCoreMessage::Join {
                 client,
                 request_id,

@@ -530,6 +530,8 @@ pub enum CpuCoreMessage {
     },
     /// A request to the schema registry. Answered by [`ShardMessage::SchemaDecided`] or [`SessionMessage::SchemaAnswer`].
     Schema(Box<SchemaRequest>),
+    /// A step of a schema check that has run.
+    SchemaChecked(Box<crate::SchemaCheckStep>),
     /// A SCALABLE_TOPIC_SUBSCRIBE command, sent to the core that coordinates the consumer group. Answered by [`SessionMessage::Assigned`].
     Join {
         client: ProducerOrConsumerRef,

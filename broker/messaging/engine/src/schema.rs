@@ -6,7 +6,9 @@ mod cache;
 mod decision;
 pub(crate) mod registry;
 pub(super) mod request;
+mod step;
 
+pub use self::step::SchemaCheckStep;
 pub(crate) use vela_schema::{
     AcceptedSchema, Schema, SchemaCheck, SchemaError, SchemaId, SchemaMetadataWrites, SchemaPolicy,
     SchemaPutOutcome, SchemaRecord, SchemaType, SchemaVersions, StoredSchema, read_version,

@@ -4,6 +4,7 @@
 use super::contract::{BlockFileWriteRequest, Now, PerCoreMetrics, PerCoreStorageIo};
 use super::hosts::PerCoreShardLogResources;
 use super::metadata::PerCoreMetadataChannel;
+use super::schema_checker::SchemaChecker;
 use super::shards::RecoveredShardState;
 use super::verifier::CredentialVerifier;
 use super::wal::WalBackend;
@@ -25,6 +26,7 @@ pub(super) struct CpuCoreSetupInputs {
     pub(super) shards: Vec<RecoveredShardState>,
     pub(super) channel: PerCoreMetadataChannel,
     pub(super) verifier: Option<CredentialVerifier>,
+    pub(super) schemas: SchemaChecker,
     pub(super) host: Arc<PerCoreShardLogResources>,
     /// The resources that each core provides to its shards' logs, indexed by core.
     pub(super) hosts: Vec<Arc<PerCoreShardLogResources>>,
@@ -58,6 +60,7 @@ impl CpuCoreSetupInputs {
             driver: StorageDriver::new(logs, self.channel),
             outbox: WalBlockBatcher::default(),
             verifier: self.verifier,
+            schemas: self.schemas,
             host: self.host,
             hosts: self.hosts,
             cache_max: self.cache_max,
@@ -75,6 +78,7 @@ pub(super) struct PerCoreBrokerStorage {
     driver: StorageDriver<WalBackend, PerCoreMetadataChannel, WriteMeter>,
     outbox: WalBlockBatcher,
     verifier: Option<CredentialVerifier>,
+    schemas: SchemaChecker,
     host: Arc<PerCoreShardLogResources>,
     hosts: Vec<Arc<PerCoreShardLogResources>>,
     cache_max: Option<u64>,
@@ -118,6 +122,7 @@ impl PerCoreStorageIo<Engine> for PerCoreBrokerStorage {
         let verifier = self.verifier.as_ref();
         let verifying = verifier.is_some_and(|verifier| verifier.carry_out(engine, now));
         let worked = self.driver.carry_out(engine, now);
+        self.schemas.carry_out(self.host.core, engine);
         self.outbox.send();
         while let Some((to, shard)) = self.driver.next_departure(engine) {
             match self.hosts.get(usize::from(to)) {

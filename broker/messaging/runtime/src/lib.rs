@@ -49,6 +49,7 @@ mod reactor;
 mod read_window;
 mod reading;
 mod replication;
+mod schema_checker;
 mod shard_stalls;
 mod shards;
 mod start;

@@ -14,6 +14,7 @@ use super::post::CpuCoreMailboxes;
 use super::preflight;
 use super::reactor::ReactorKind;
 use super::replication;
+use super::schema_checker::SchemaChecker;
 use super::shards::{RecoveredShardState, check_segment};
 use super::verifier::CredentialVerifier;
 use super::volume::DataVolume;
@@ -206,7 +207,8 @@ fn start_cores(
     let handshakes = handshakes(ports, &intake, cores)?;
     let acceptor = ConnectionAcceptor::new(Arc::clone(&post), &settings, handshakes);
     let cluster = backend.member.as_ref().map(|member| member.http.clone());
-    let parts = core_inputs(backend, &settings, &service, verifier.as_ref());
+    let schemas = SchemaChecker::start(&post)?;
+    let parts = core_inputs(backend, &settings, &service, verifier.as_ref(), &schemas);
     let parts = parts.into_iter().map(|parts| move || parts.build());
     let config = CpuCoresConfig::new(cpus, reactor, settings.tick_us, &intake);
     let threads = CpuCoreThreads::start(&config, Arc::clone(&post), parts.collect())?;
@@ -237,6 +239,7 @@ fn core_inputs(
     settings: &Settings,
     service: &ServiceAddress,
     verifier: Option<&CredentialVerifier>,
+    schemas: &SchemaChecker,
 ) -> Vec<CpuCoreSetupInputs> {
     let (dynamic, hosts, routing) = (&backend.dynamic, &backend.hosts, &backend.routing);
     let (cores, is_cluster) = (routing.cores(), backend.member.is_some());
@@ -263,6 +266,7 @@ fn core_inputs(
                 shards: backend.shards.extract_if(.., is_hosted).collect(),
                 channel,
                 verifier: verifier.cloned(),
+                schemas: schemas.clone(),
                 host: Arc::clone(host),
                 hosts: hosts.clone(),
                 budget: budget.clone(),

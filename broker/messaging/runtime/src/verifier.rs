@@ -17,7 +17,7 @@ use vela_security::authentication::Authenticator;
 /// `ServiceNotReady`.
 const IN_FLIGHT: usize = 2048;
 /// Delay before retrying to send a result to a core whose mailbox was full.
-const RETRY: Duration = Duration::from_millis(5);
+pub(super) const RETRY: Duration = Duration::from_millis(5);
 
 /// A core's handle to the credential verification thread.
 #[derive(Clone)]

@@ -95,6 +95,14 @@ impl SchemaCheck {
         size_of::<Self>() + self.schema.size() + text
     }
 
+    /// Returns the result, once the check is finished.
+    pub fn result(&self) -> Option<Result<AcceptedSchema, SchemaError>> {
+        match &self.error {
+            Some(error) => Some(Err(error.clone())),
+            None => (self.progress.0 == self.stages.len()).then_some(Ok(self.accepted)),
+        }
+    }
+
     /// Runs the check to its end.
     pub(super) fn finish(
         mut self,
@@ -117,11 +125,7 @@ impl SchemaCheck {
         versions: &SchemaVersions,
         allowance: &mut usize,
     ) -> Poll<Result<AcceptedSchema, SchemaError>> {
-        let result = |it: &Self| match &it.error {
-            Some(error) => Poll::Ready(Err(error.clone())),
-            None if it.progress.0 == it.stages.len() => Poll::Ready(Ok(it.accepted)),
-            None => Poll::Pending,
-        };
+        let result = |it: &Self| it.result().map_or(Poll::Pending, Poll::Ready);
         if *allowance == 0 || result(self).is_ready() {
             return result(self);
         }

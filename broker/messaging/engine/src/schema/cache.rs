@@ -1,11 +1,10 @@
 //! The schemas that a core keeps in memory.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::task::Poll;
 
 use vela_base::invariant::subtract;
 
-use super::{AcceptedSchema, SchemaCheck, SchemaError, SchemaId, SchemaRecord, StoredSchema};
+use super::{SchemaCheck, SchemaId, SchemaRecord, StoredSchema};
 
 /// Number of recent checks whose progress or result a record remembers. A client asks once for each
 /// partition, and a check may compare all versions.
@@ -17,6 +16,8 @@ pub(super) struct CachedSchemaRecord {
     /// The version of the schema record's key in the metadata store, 0 if the key is absent; `None`
     /// (unknown) after a change notification.
     pub(super) stored: Option<u64>,
+    /// A number that changes whenever the record is replaced.
+    pub(super) edition: u64,
     /// The last checks against this record, oldest first; at most [`VERDICTS_MAX`].
     checks: VecDeque<SchemaCheck>,
     /// The bytes of the record, without those of the checks.
@@ -25,20 +26,17 @@ pub(super) struct CachedSchemaRecord {
 }
 
 impl CachedSchemaRecord {
-    /// [Advances](SchemaCheck::advance) a remembered check that is like `new`, or else `new`.
-    pub(super) fn check(
-        &mut self,
-        new: SchemaCheck,
-        allowance: &mut usize,
-    ) -> Poll<Result<AcceptedSchema, SchemaError>> {
+    /// Removes and returns a remembered check that is like `new`, or else returns `new`.
+    pub(super) fn take_check(&mut self, new: SchemaCheck) -> SchemaCheck {
         let like = self.checks.iter().position(|it| it.is_like(&new));
-        let mut check = like.and_then(|it| self.checks.remove(it)).unwrap_or(new);
-        let result = check.advance(self.record.versions(), allowance);
+        like.and_then(|it| self.checks.remove(it)).unwrap_or(new)
+    }
+
+    pub(super) fn remember(&mut self, check: SchemaCheck) {
         if self.checks.len() == VERDICTS_MAX {
             self.checks.pop_front();
         }
         self.checks.push_back(check);
-        result
     }
 
     fn size(&self) -> usize {
@@ -75,9 +73,11 @@ impl SchemaCache {
         }
         let size = record.versions().size() + 2 * id.as_str().len();
         self.bytes += size;
+        self.clock += 1;
         let cached = CachedSchemaRecord {
             record,
             stored,
+            edition: self.clock,
             checks: VecDeque::new(),
             size,
             used: self.clock,
@@ -85,7 +85,7 @@ impl SchemaCache {
         self.known.insert(id, cached);
     }
 
-    /// Runs `work`, which may [check](CachedSchemaRecord::check) schemas, on a cached record, and
+    /// Runs `work`, which may change the remembered checks, on a cached record, and
     /// marks the record as recently used.
     pub(super) fn with<T>(
         &mut self,

@@ -1,7 +1,5 @@
 //! Decides how the schema registry handles one request, given the stored record of the schema.
 
-use std::task::Poll;
-
 use vela_limiter::{Account, Kind};
 use vela_proto::ServerError;
 
@@ -21,8 +19,8 @@ pub(super) enum SchemaRequestAction {
     Schema(Option<StoredSchema>),
     Fetch(u64, String),
     Store(SchemaVersions, u64),
-    /// The check of the request's schema continues in a later event loop iteration.
-    Pause,
+    /// The check of the request's schema needs another step.
+    Check(SchemaCheck),
 }
 
 /// Returns the check that a request needs now, if any.
@@ -55,21 +53,23 @@ fn needed_check(
 }
 
 /// Decides whether a schema request can be answered from the cached versions, or needs a read or
-/// write of the metadata store. Its check uses up `allowance`, in bytes of definitions.
+/// write of the metadata store.
 pub(super) fn decide(
     account: &Account,
     policy: SchemaPolicy,
     request: &SchemaRequest,
     known: &mut CachedSchemaRecord,
-    allowance: &mut usize,
     now: Now,
 ) -> SchemaRequestAction {
-    let checked =
-        match needed_check(policy, request, &known.record).map(|it| known.check(it, allowance)) {
-            Some(Poll::Pending) => return SchemaRequestAction::Pause,
-            Some(Poll::Ready(checked)) => Some(checked),
-            None => None,
-        };
+    let mut checked = None;
+    if let Some(check) = needed_check(policy, request, &known.record) {
+        let check = known.take_check(check);
+        checked = check.result();
+        if checked.is_none() {
+            return SchemaRequestAction::Check(check);
+        }
+        known.remember(check);
+    }
     let (record, versions) = (&known.record, known.record.versions());
     if let Some((version, key)) = record.missing()
         && request.schema().is_some()

@@ -20,7 +20,7 @@ pub(crate) use super::answers::{asked_version, got, got_or_created};
 use super::cache::SchemaCache;
 use super::decision::{SchemaRequestAction, check_deleted, decide};
 use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest, SchemaRequester};
-use super::{SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
+use super::{SchemaCheck, SchemaCheckStep, SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
 use crate::context::{EngineContext, MetadataRequest, MetadataWriteError, MetadataWriteRequester};
 use crate::cost;
 use crate::error_code;
@@ -37,10 +37,6 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 const MAX_KEPT: usize = 32 << 20;
 /// Maximum attempts at a metadata compare-and-set that conflicts with other changes of the schema.
 const MAX_TRIES: u32 = 8;
-/// Bytes of definitions that schema checks parse per event loop iteration, about a millisecond of work. The checks then pause, and
-/// continue in turns.
-const CHECKED_BYTES: usize = 32 << 10;
-
 /// Maximum number of version numbers searched backward for the last version of a deleted schema.
 const REPEATED_DELETIONS: u64 = 16;
 
@@ -52,10 +48,6 @@ pub(crate) struct PerCoreSchemaRegistry {
     writes: BTreeMap<SchemaId, PendingSchemaWrite>,
     tokens: BTreeMap<u64, SchemaId>,
     next_token: u64,
-    /// The tokens of the schemas whose check has paused, in the order in which they continue.
-    paused: VecDeque<u64>,
-    /// What is left of [`CHECKED_BYTES`].
-    allowance: usize,
     /// The memory charge for the cached schema versions.
     charge: Charge,
     waiting: FixedShares<MAX_WAITING>,
@@ -87,21 +79,43 @@ impl PerCoreSchemaRegistry {
         self.work(cx, id, VecDeque::from([(request, charge)]), 0, now);
     }
 
-    /// Renews the allowance of schema checks, and continues the paused ones.
-    pub(crate) fn next_turn(&mut self, cx: &mut EngineContext, now: Now) {
-        self.allowance = CHECKED_BYTES;
-        while self.allowance > 0
-            && let Some((id, busy)) = self.paused.pop_front().and_then(|it| self.take(it))
-        {
-            self.work(cx, id, busy.waiting, busy.tries, now);
-        }
+    /// Hands the next step of a check to another thread, and makes the requests for that schema wait for it.
+    fn check(
+        &mut self,
+        cx: &mut EngineContext,
+        id: SchemaId,
+        check: SchemaCheck,
+        waiting: SchemaRequestQueue,
+        tries: u32,
+    ) {
+        let Some(known) = self.cache.get(&id) else {
+            return self.read(cx, id, Vec::new(), waiting, tries);
+        };
+        let (edition, versions) = (known.edition, known.record.versions().clone());
+        let bytes = versions.size() as u64;
+        cx.effects.schema_steps.push(SchemaCheckStep {
+            _charge: cx.account.charge(Kind::Schemas, asker(&id), bytes),
+            token: self.wait(id, SchemaReadState::Checking, waiting, tries),
+            edition,
+            check,
+            versions,
+        });
     }
 
-    pub(crate) fn has_paused(&self) -> bool {
-        !self.paused.is_empty()
+    /// Continues after a step. The check starts again if the versions have changed meanwhile.
+    pub(crate) fn checked(&mut self, cx: &mut EngineContext, step: SchemaCheckStep, now: Now) {
+        let Some((id, busy)) = self.take(step.token) else {
+            return broken!("schema check {} is unknown", step.token);
+        };
+        self.cache.with(&id, |known| {
+            if known.edition == step.edition {
+                known.remember(step.check);
+            }
+        });
+        self.work(cx, id, busy.waiting, busy.tries, now);
     }
 
-    /// Answers the requests for one schema in order, until one has to wait for the metadata store or for a later event loop iteration.
+    /// Answers the requests for one schema in order, until one has to wait for the metadata store or for a check.
     fn work(
         &mut self,
         cx: &mut EngineContext,
@@ -114,8 +128,8 @@ impl PerCoreSchemaRegistry {
             return busy.waiting.append(&mut waiting);
         }
         while let Some((request, _)) = waiting.front() {
-            let (policy, allowance) = (policy_for(cx, request), &mut self.allowance);
-            let decide = |it: &mut _| decide(&cx.account, policy, request, it, allowance, now);
+            let policy = policy_for(cx, request);
+            let decide = |it: &mut _| decide(&cx.account, policy, request, it, now);
             let Some(decision) = self.cache.with(&id, decide) else {
                 return self.read(cx, id, Vec::new(), waiting, tries);
             };
@@ -155,9 +169,8 @@ impl PerCoreSchemaRegistry {
                 }
                 SchemaRequestAction::Schema(found) => answer_schema(cx, request, found),
                 SchemaRequestAction::Answer(decided) => answer(cx, request, decided),
-                SchemaRequestAction::Pause => {
-                    let token = self.wait(id, SchemaReadState::Checking, waiting, tries);
-                    self.paused.push_back(token);
+                SchemaRequestAction::Check(check) => {
+                    self.check(cx, id, check, waiting, tries);
                     break;
                 }
             }

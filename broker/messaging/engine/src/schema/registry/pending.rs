@@ -20,7 +20,7 @@ pub(super) enum SchemaReadState {
     },
     /// An earlier schema version is being read: its number and its metadata key.
     Fetching(u64, String),
-    /// Nothing is being read: the first request's check has paused.
+    /// Nothing is being read: another thread runs a step of the first request's check.
     Checking,
 }
 

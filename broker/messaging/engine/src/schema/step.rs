@@ -1,0 +1,33 @@
+//! The steps of schema checks, which run on another thread. One step parses whole definitions, and
+//! a definition may take a tenth of a second.
+
+use vela_limiter::Charge;
+
+use super::{SchemaCheck, SchemaVersions};
+use crate::message::{CpuCoreMessage, EngineMessage};
+
+/// Bytes of definitions that one step parses, besides the last definition. The checks of different
+/// topics take turns in such steps.
+const CHECKED_BYTES: usize = 32 << 10;
+
+/// The next step of a schema check. The result of [`run`](Self::run) must be sent to the core that
+/// has requested it.
+#[derive(Debug)]
+pub struct SchemaCheckStep {
+    pub(super) token: u64,
+    /// Identifies the cached record that `versions` is a copy of.
+    pub(super) edition: u64,
+    pub(super) check: SchemaCheck,
+    pub(super) versions: SchemaVersions,
+    pub(super) _charge: Charge,
+}
+
+impl SchemaCheckStep {
+    /// Does the work, and returns the message with the result.
+    #[must_use]
+    pub fn run(mut self) -> EngineMessage {
+        // The check keeps its result.
+        let _ = self.check.advance(&self.versions, &mut { CHECKED_BYTES });
+        CpuCoreMessage::SchemaChecked(Box::new(self)).into()
+    }
+}
