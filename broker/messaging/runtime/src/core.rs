@@ -228,7 +228,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         if (mail || self.read_counts.frames > 0) && self.queues.has_long_steps() {
             self.flush_mid_turn(now);
         }
-        self.read_bulk(now);
+        let bulk_us = self.read_bulk(now);
         self.read_floods(now);
         self.run_periodic_tasks(now);
         worked |= self.run_rounds(now, began_us);
@@ -238,6 +238,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         let work = self.engine.take_work() + frames + (bytes >> 10);
         self.turns.largest_work = self.turns.largest_work.max(work as u64);
         self.turns.micros.record(us - began_us);
+        self.queues.other_us = us - began_us - bulk_us;
         self.longest_turn.record(us - began_us, thread_cpu_us);
         self.post.worked(self.id, us - began_us);
         if bytes > 0 {

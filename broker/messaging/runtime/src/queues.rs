@@ -16,6 +16,10 @@ pub(super) const STRETCH_US: u64 = 1500;
 pub(super) struct ConnWorkQueues {
     /// The connections to read in the next loop iteration.
     pub(super) due: Vec<usize>,
+    /// Whether the last loop iteration had no time for all of `due`.
+    pub(super) is_behind: bool,
+    /// The microseconds that the last loop iteration spent on other work than `due_bulk`.
+    pub(super) other_us: u64,
     /// Readable connections that have not authenticated. Only a few are read per loop iteration.
     pub(super) due_unauthenticated: VecDeque<SocketToken>,
     /// Readable connections in the middle of a large frame. Only a few are read per loop iteration.

@@ -23,8 +23,12 @@ const UNAUTHENTICATED_PER_TURN: usize = 4;
 /// Frames larger than this many bytes are read in parts, after all other connections. Smaller
 /// frames are completed in arrival order, so that few are incomplete at a time.
 const BULK: usize = 128 * 1024;
-/// Maximum time per loop iteration for reading frames larger than `BULK`, in microseconds. The
-/// remaining connections stay queued.
+/// The same limit while the core cannot read all due connections in one loop iteration. Otherwise
+/// each read of such a frame would wait for all of them.
+const BULK_IF_BEHIND: usize = 32 * 1024;
+/// Time per loop iteration for reading frames larger than `BULK`, in microseconds. If the other
+/// work of an iteration takes long, they get half as much as that. The remaining connections stay
+/// queued.
 const BULK_PER_TURN_US: u64 = 100;
 
 /// The frames and bytes read in one event loop iteration.
@@ -32,6 +36,12 @@ const BULK_PER_TURN_US: u64 = 100;
 pub(super) struct SocketReadCounts {
     pub(super) frames: usize,
     pub(super) bytes: usize,
+}
+
+#[inline]
+fn is_bulk(conn: &Conn, is_behind: bool) -> bool {
+    let least = if is_behind { BULK_IF_BEHIND } else { BULK };
+    conn.decoder.announced() > Some(least) && conn.unauthenticated.is_none()
 }
 
 impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
@@ -56,8 +66,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 (ReactorEvent::Read(_), ConnectionPhase::Open)
                     if conn.reading == NextSocketReadTrigger::Armed =>
                 {
-                    conn.reading = NextSocketReadTrigger::Due;
-                    self.queues.due.push(key);
+                    self.queue_read(key)
                 }
                 (ReactorEvent::Read(_), ConnectionPhase::Lingering) => self.discard(key),
                 (ReactorEvent::Write(_), ConnectionPhase::Open) => {
@@ -87,11 +96,20 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Queues a connection whose reads are paused for the next loop iteration, because the reason
     /// for the pause may have ended.
     pub(super) fn wake(&mut self, key: usize) {
-        if let Some(conn) = self.conns.get_mut(key)
-            && conn.reading == NextSocketReadTrigger::Held
-        {
-            conn.reading = NextSocketReadTrigger::Due;
-            self.queues.due.push(key);
+        if (self.conns.get(key)).is_some_and(|it| it.reading == NextSocketReadTrigger::Held) {
+            self.queue_read(key);
+        }
+    }
+
+    #[inline]
+    fn queue_read(&mut self, key: usize) {
+        let Some(conn) = self.conns.get_mut(key) else {
+            return;
+        };
+        conn.reading = NextSocketReadTrigger::Due;
+        match is_bulk(conn, self.queues.is_behind) {
+            true => self.queues.due_bulk.push_back(conn.token),
+            false => self.queues.due.push(key),
         }
     }
 
@@ -175,7 +193,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
                 self.queues.due_unauthenticated.push_back(conn.token);
                 continue;
             }
-            if conn.decoder.announced() > Some(BULK) {
+            if is_bulk(conn, self.queues.is_behind) {
                 self.queues.due_bulk.push_back(conn.token);
                 continue;
             }
@@ -209,6 +227,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         // Reuse the allocation. Connections that became due in the meantime are queued after the
         // remaining ones.
         due.drain(..served);
+        self.queues.is_behind = !due.is_empty();
         due.append(&mut self.queues.due);
         self.queues.due = due;
     }
@@ -224,19 +243,21 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     }
 
     /// Reads a few portions of large frames, so that other connections never wait for all large
-    /// frames.
-    pub(super) fn read_bulk(&mut self, now: Now) {
+    /// frames. Returns the time that it took, in microseconds.
+    pub(super) fn read_bulk(&mut self, now: Now) -> u64 {
         if self.queues.due_bulk.is_empty() {
-            return;
+            return 0;
         }
         let fair = self.engine.serves_in_small_parts();
-        let until_us = self.clock.us() + BULK_PER_TURN_US;
+        let began_us = self.clock.us();
+        let until_us = began_us + (self.queues.other_us / 2).clamp(BULK_PER_TURN_US, STRETCH_US);
         while let Some(token) = self.queues.due_bulk.pop_front() {
             self.read_queued(token, fair, now);
             if self.clock.us() >= until_us {
-                return;
+                break;
             }
         }
+        self.clock.us() - began_us
     }
 
     /// Reads a connection that was taken from a queue, unless it has been closed in the meantime.
@@ -468,8 +489,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             .pace
             .awaits(&mut conn.cadence, read != SocketReadResult::Empty, now.ms);
         if matches!(read, SocketReadResult::Full(_)) {
-            conn.reading = NextSocketReadTrigger::Due;
-            self.queues.due.push(key);
+            self.queue_read(key);
         } else if awaited && conn.unauthenticated.is_none() && !trickles && !conn.large_reads {
             conn.reading = NextSocketReadTrigger::Ticked;
             self.queues.ticked.push(key);

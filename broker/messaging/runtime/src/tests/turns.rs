@@ -255,6 +255,23 @@ fn a_turn_is_good_for_a_whole_frame_and_a_silent_one_delays_the_next_only_briefl
 }
 
 #[test]
+fn a_frame_that_needs_several_reads_does_not_wait_for_all_connections_each_time() {
+    let (mut core, mut client) = with_client(ReactorKind::Uring);
+    let frame = encode(&[ECHO, 0], &vec![1; 100_000]);
+    client.0.write_all(&frame[..10_000]).unwrap();
+    eventually("the frame has begun", || {
+        core.turn_after(Duration::from_millis(1));
+        let conn = &core.conns[0];
+        conn.decoder.arrived() == Some(9996) && conn.reading == NextSocketReadTrigger::Armed
+    });
+    for (is_behind, queued) in [(false, (1, 0)), (true, (1, 1))] {
+        (core.queues.is_behind, core.conns[0].reading) = (is_behind, NextSocketReadTrigger::Held);
+        core.wake(0);
+        assert_eq!((core.queues.due.len(), core.queues.due_bulk.len()), queued);
+    }
+}
+
+#[test]
 fn who_sends_little_is_answered_before_a_large_frame_is_read() {
     let (mut core, post) = core(ReactorKind::Uring);
     let [mut flood, mut quiet] = [(); 2].map(|()| connect(&mut core, &post));
