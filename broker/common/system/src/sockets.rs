@@ -188,14 +188,22 @@ impl SocketBufferBudget {
 
     /// Resets the connections with the fullest kernel buffers, until `bytes` are freed or the
     /// remaining buffers fit in the memory budget of one direction. This is the last resort when
-    /// the minimum buffers alone exhaust memory. Returns the number of reset connections.
+    /// the minimum buffers alone exhaust memory. Only the direction that holds more counts, so that
+    /// no slow reader is reset for a crowd of senders. Returns the number of reset connections.
     pub fn reset_fullest(&self, bytes: usize) -> usize {
         let measure = |it: Arc<SharedSocketBufferState>| {
             Some((log_failure(kernel::queued_memory(it.fd()))?, it))
         };
-        let mut sockets = Vec::from_iter(self.all().filter_map(measure));
+        let both = Vec::from_iter(self.all().filter_map(measure));
+        let received: usize = both.iter().map(|((received, _), _)| received).sum();
+        let written: usize = both.iter().map(|((_, written), _)| written).sum();
+        let larger = |(queued, socket): ((usize, usize), _)| match received >= written {
+            true => (queued.0, socket),
+            false => (queued.1, socket),
+        };
+        let mut sockets = Vec::from_iter(both.into_iter().map(larger));
         sockets.sort_unstable_by_key(|(queued, _)| *queued);
-        let total: usize = sockets.iter().map(|(queued, _)| queued).sum();
+        let total = received.max(written);
         let (mut excess, mut resets) = (bytes.min(total.saturating_sub(self.pool())), 0);
         while let Some((queued, socket)) = sockets.pop_if(|_| excess > 0) {
             // Unlike a shutdown, this disconnect frees the send and receive queues immediately. The

@@ -150,10 +150,10 @@ pub(super) fn received_memory(socket: BorrowedFd<'_>) -> io::Result<usize> {
     get(socket, SOL_SOCKET, libc::SO_MEMINFO).map(|[received]| received)
 }
 
-/// Returns the kernel memory used by the receive and send queues, in bytes.
-pub(super) fn queued_memory(socket: BorrowedFd<'_>) -> io::Result<usize> {
+/// Returns the kernel memory used by the receive queue and by the send queue, in bytes.
+pub(super) fn queued_memory(socket: BorrowedFd<'_>) -> io::Result<(usize, usize)> {
     let [received, _, _, _, _, written] = get(socket, SOL_SOCKET, libc::SO_MEMINFO)?;
-    Ok(received + written)
+    Ok((received, written))
 }
 
 /// Returns whether the socket is writable. If not, the kernel will report when it becomes writable,

@@ -64,7 +64,10 @@ impl Connection {
 
 fn in_kernel(all: &[Connection]) -> usize {
     let queued = |it: &Connection| kernel::queued_memory(it.near.as_fd()).unwrap();
-    all.iter().map(queued).sum()
+    all.iter()
+        .map(queued)
+        .map(|(received, written)| received + written)
+        .sum()
 }
 
 #[test]
@@ -204,12 +207,14 @@ fn a_close_with_unsent_bytes_resets_the_connection() {
 }
 
 #[test]
-fn the_last_resort_spares_connections_with_empty_buffers() {
+fn the_last_resort_spares_connections_that_have_not_filled_the_memory() {
     let (budget, mut all) = connections(1, 60);
-    let quiet = all.pop().unwrap();
+    let (quiet, mut slow_reader) = (all.pop().unwrap(), all.pop().unwrap());
+    slow_reader.fill();
     all.iter_mut().for_each(Connection::flood);
     let before = in_kernel(&all);
     assert!(budget.reset_fullest(usize::MAX) > 0);
     assert!(in_kernel(&all) < before);
     assert!(kernel::is_writable(quiet.near.as_fd()).unwrap());
+    assert!(kernel::is_writable(slow_reader.near.as_fd()).is_ok());
 }
