@@ -94,6 +94,7 @@ impl PerCoreSchemaRegistry {
         let (edition, versions) = (known.edition, known.record.versions().clone());
         let bytes = versions.size() as u64;
         cx.effects.schema_steps.push(SchemaCheckStep {
+            tenant: cost::owner_of(id.as_str()),
             _charge: cx.account.charge(Kind::Schemas, asker(&id), bytes),
             token: self.wait(id, SchemaReadState::Checking, waiting, tries),
             edition,

@@ -1,7 +1,7 @@
 //! The steps of schema checks, which run on another thread. One step parses whole definitions, and
 //! a definition may take a tenth of a second.
 
-use vela_limiter::Charge;
+use vela_limiter::{Charge, Owner};
 
 use super::{SchemaCheck, SchemaVersions};
 use crate::message::{CpuCoreMessage, EngineMessage};
@@ -14,6 +14,8 @@ const CHECKED_BYTES: usize = 32 << 10;
 /// has requested it.
 #[derive(Debug)]
 pub struct SchemaCheckStep {
+    /// The tenant of the topic. Tenants should take turns.
+    pub tenant: Owner,
     pub(super) token: u64,
     /// Identifies the cached record that `versions` is a copy of.
     pub(super) edition: u64,
