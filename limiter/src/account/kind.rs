@@ -48,7 +48,8 @@ kinds! {
     ProducerNames = "producer_names",
     /// Individual acknowledgments.
     Acknowledgments = "acknowledgments",
-    /// The tracking of entries that are unacknowledged, delayed or due for redelivery.
+    /// The tracking of entries that are unacknowledged, delayed or due for redelivery, and copies of
+    /// non-persistent messages on their way to consumers.
     Deliveries = "deliveries",
     /// Open transactions, and the records of aborted transactions.
     Transactions = "transactions",

@@ -125,6 +125,8 @@ pub(crate) struct OutputPool {
     /// broker-wide memory accounting.
     used: usize,
     reported: usize,
+    /// The bytes of non-persistent messages that are not yet written, counted for each consumer.
+    non_persistent: usize,
     /// Number of connections that hold any output memory.
     holders: usize,
     overdrafts: Vec<OutletKey>,
@@ -216,7 +218,13 @@ impl OutputPool {
     /// connection's record in the pool.
     pub(crate) fn join(&mut self, session: ClientSessionRef, topic: &TopicName) -> OutletKey {
         // No tenant has the name of a namespace, which contains a slash.
-        let [tenant, namespace] = [topic.tenant(), topic.namespace()].map(|name| {
+        // Non-persistent messages take no turns, and their limit applies to the whole connection.
+        let domain = topic.domain();
+        let names = match domain {
+            TopicDomain::NonPersistent => [topic.tenant(); 2],
+            _ => [topic.tenant(), topic.namespace()],
+        };
+        let [tenant, namespace] = names.map(|name| {
             let owner = Owner::tenant(name);
             *self.by_owner.entry(owner).or_insert_with(|| {
                 self.groups.insert(GroupOutputMemoryUsage {
@@ -227,7 +235,6 @@ impl OutputPool {
                 })
             })
         });
-        let domain = topic.domain();
         let key = *(self.by_session.entry((session, namespace, domain))).or_insert_with(|| {
             self.groups[tenant].outlets += 1;
             self.groups[namespace].outlets += 1;
@@ -485,6 +492,17 @@ impl OutputPool {
         }
     }
 
+    /// Returns whether a non-persistent message of `bytes` may stay in its receive buffer until it
+    /// is written. Too many such buffers would stop the reads of all connections.
+    pub(crate) fn may_borrow(&self, bytes: usize) -> bool {
+        self.non_persistent + bytes <= self.part / 8
+    }
+
+    /// Returns whether any non-persistent message is not yet written.
+    pub(crate) fn has_non_persistent(&self) -> bool {
+        self.non_persistent > 0
+    }
+
     /// Takes output memory for a delivery that cannot wait. Returns `false` if its connection
     /// already holds the maximum amount.
     pub(crate) fn admit_at_once(&mut self, key: OutletKey, bytes: usize) -> bool {
@@ -503,7 +521,9 @@ impl OutputPool {
         let outlet = &mut self.outlets[key];
         self.holders += usize::from(outlet.held == 0 && bytes > 0);
         outlet.held += bytes;
-        if outlet.domain != TopicDomain::NonPersistent && !self.overdrafts.contains(&key) {
+        if outlet.domain == TopicDomain::NonPersistent {
+            self.non_persistent += bytes;
+        } else if !self.overdrafts.contains(&key) {
             self.used += bytes;
             self.groups[outlet.tenant].held += bytes;
             self.groups[outlet.namespace].held += bytes;
@@ -519,7 +539,9 @@ impl OutputPool {
         self.holders -= usize::from(outlet.held == 0 && bytes > 0);
         if self.overdrafts.contains(&key) {
             self.overdrafts.retain(|it| *it != key || outlet.held > 0);
-        } else if outlet.domain != TopicDomain::NonPersistent {
+        } else if outlet.domain == TopicDomain::NonPersistent {
+            subtract!(self.non_persistent, bytes, "non-persistent output");
+        } else {
             subtract!(self.used, bytes, "output of a core");
             for group in [outlet.tenant, outlet.namespace] {
                 subtract!(self.groups[group].held, bytes, "output of a group");

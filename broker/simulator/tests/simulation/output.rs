@@ -233,6 +233,48 @@ fn reads_that_hang_delay_the_other_consumers_of_their_connection_only_once() {
 }
 
 #[test]
+fn unread_non_persistent_messages_are_limited_for_the_connection_and_charged_to_the_tenant() {
+    let mut world = backlog(0, 0);
+    let [mut frozen, mut source] = [(); 2].map(|()| ScriptedClient::connect(&mut world, 0));
+    for id in 0..20 {
+        let live = format!("non-persistent://public/n{id}/live");
+        world.apply_metadata(&format!("namespace/public/n{id}"), "{}");
+        frozen.consume(&mut world, &live, "s", true, id, 10);
+        source.producer(&mut world, &live, id);
+    }
+    world.conns[frozen.peer.0].stuck = true;
+    let held = |world: &World| world.account().held(vela_limiter::Kind::Deliveries) as usize;
+    let before = held(&world);
+    (0..20).for_each(|id| _ = source.publish(&mut world, id, 0, &"x".repeat(LARGE)));
+    let unread = world.output_len(frozen.peer);
+    assert!(((4 << 20)..(4 << 20) + LARGE).contains(&unread), "{unread}");
+    // Only the first stays in its receive buffer.
+    assert_eq!((held(&world) - before) / LARGE, unread / LARGE - 1);
+}
+
+#[test]
+fn a_tenant_without_slow_links_passes_those_of_many_namespaces() {
+    let mut world = backlog(30, LARGE);
+    crowd(&mut world, 30);
+    for number in 0..12 {
+        let topic = format!("persistent://public/n{number}/t");
+        world.apply_metadata(&format!("namespace/public/n{number}"), "{}");
+        let mut slow = ScriptedClient::connect(&mut world, 0);
+        slow.consume(&mut world, &topic, "s", false, 1, 1);
+        world.conns[slow.peer.0].stuck = true;
+        let mut source = ScriptedClient::producing(&mut world, 0, &topic);
+        source.publish(&mut world, 1, 0, &"x".repeat(LARGE));
+    }
+    assert!(world.totals_output() < 8 << 20);
+    let near = "persistent://near/default/t";
+    world.apply_metadata("namespace/near/default", "{}");
+    let mut client = ScriptedClient::producing(&mut world, 0, near);
+    client.consume(&mut world, near, "s", false, 1, 1);
+    client.publish(&mut world, 1, 0, &"x".repeat(5 * LARGE));
+    assert_eq!(client.messages(&mut world).len(), 1);
+}
+
+#[test]
 fn non_persistent_messages_keep_no_large_one_from_their_connection() {
     let (mut world, live) = (backlog(1, LARGE), "non-persistent://public/default/live");
     let mut client = ScriptedClient::connect(&mut world, 0);

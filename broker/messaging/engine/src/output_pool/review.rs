@@ -128,6 +128,7 @@ impl OutputPool {
             && sum(|it| it.held * usize::from(it.domain != TopicDomain::NonPersistent)) as u64
                 == self.usage().0
             && self.groups.values().map(|it| it.held).sum::<usize>() == 2 * self.used
+            && sum(|it| it.held) - self.non_persistent == self.usage().0 as usize
             && sum(|it| usize::from(it.held > 0)) == self.holders
             && sum(|it| it.queued as usize) == self.waiting.len() + self.grants.len()
             && !self.outlets.iter().any(is_forgotten);

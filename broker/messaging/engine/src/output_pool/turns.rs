@@ -17,27 +17,28 @@ impl OutputPool {
     /// Returns whether a connection may take memory for one entry although the pool is full.
     ///
     /// One connection always may. A slow link can keep that memory for minutes, so others may too if
-    /// their namespace holds less than their entry, which shows that it has not filled the pool. The
-    /// first of another tenant needs only a broker that is not far beyond full.
+    /// their namespace holds less than their entry, which shows that it has not filled the pool.
     fn may_overdraw(&self, key: OutletKey, bytes: usize) -> bool {
         let (account, outlet) = (&self.account, &self.outlets[key]);
         let others = || self.overdrafts.iter().map(|it| &self.outlets[*it]);
-        let Some(first) = others().next() else {
+        if self.overdrafts.is_empty() {
             return true;
-        };
+        }
         if self.groups[outlet.namespace].held >= bytes
             || others().any(|it| it.namespace == outlet.namespace)
         {
             return false;
         }
-        let ceiling = account.full_mark() + account.headroom() / 4;
-        let is_second_tenant = first.tenant != outlet.tenant
-            && self.groups[outlet.tenant].held < bytes
-            && others().all(|it| it.tenant == first.tenant);
+        // One overdraft besides the first is kept for a tenant that has not filled the pool.
+        let is_light = |tenant, bytes| self.groups[tenant].held < bytes;
+        let is_kept = is_light(outlet.tenant, bytes)
+            && others().all(|it| it.tenant != outlet.tenant)
+            && !others().skip(1).any(|it| is_light(it.tenant, it.held));
         // The account sees output only after a delay, and the other cores decide in the same way.
         let overdrawn = (others().map(|it| it.held).sum::<usize>() + bytes) as u64 * self.cores;
-        is_second_tenant && account.used() < ceiling
-            || account.used() + overdrawn < ceiling && overdrawn <= account.working_size() / 4
+        is_kept && account.used() < account.full_mark() + account.headroom() / 4
+            || account.used() + overdrawn < account.full_mark()
+                && overdrawn <= account.working_size() / 4
     }
 
     /// Chooses the next consumer to get output memory, and returns whether its entry must exceed

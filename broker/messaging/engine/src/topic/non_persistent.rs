@@ -13,6 +13,7 @@
 
 use bytes::{Buf, Bytes};
 use vela_codec::{Frame, entry};
+use vela_limiter::{Charge, Kind, Owner};
 use vela_log::Position;
 
 use super::ledgers::NO_LEDGER_ID;
@@ -98,17 +99,42 @@ pub(super) fn publish(
     );
 }
 
-/// The entry of a frame: in the frame's own memory, or in a copy if the frame would pin much of its receive buffer.
-/// Sessions copy small entries at once anyway.
-fn entry_of(cx: &EngineContext, frame: &Frame) -> Bytes {
-    let mut data = if frame.pins_much() && frame.rest().len() > COPY_LIMIT {
+/// A copy of an entry, which is charged to its tenant until all its consumers have been sent it.
+struct ChargedEntry(
+    Box<[u8]>,
+    #[expect(dead_code, reason = "held until the drop")] Charge,
+);
+
+impl AsRef<[u8]> for ChargedEntry {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// The entry of a frame: in the frame's own memory, or in a copy if the frame would pin much of its receive buffer,
+/// or much is waiting for slow consumers. Sessions copy small entries at once anyway.
+///
+/// The flag is false if the entry must be dropped, because other entries wait and there is no memory for a copy.
+fn entry_of(cx: &EngineContext, tenant: &str, frame: &Frame) -> (Bytes, bool) {
+    let (entry, mut is_kept) = (frame.rest(), true);
+    let mut data = if entry.len() <= COPY_LIMIT {
+        frame.rest_bytes()
+    } else if !cx.output.may_borrow(entry.len()) {
+        match (cx.account).reserve(Kind::Deliveries, Owner::tenant(tenant), entry.len() as u64) {
+            Ok(charge) => Bytes::from_owner(ChargedEntry(entry.into(), charge)),
+            Err(_) => {
+                is_kept = !cx.output.has_non_persistent();
+                frame.rest_bytes()
+            }
+        }
+    } else if frame.pins_much() {
         frame.compact(cx.accounting.clone()).rest_bytes()
     } else {
         frame.rest_bytes()
     };
     // Only the broker writes broker entry metadata.
     data.advance(entry::broker_metadata_len(&data));
-    data
+    (data, is_kept)
 }
 
 /// Delivers an entry to one consumer of each subscription. Its delivery time is ignored, since nothing is kept.
@@ -147,7 +173,8 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, id: Positi
         while let Some(ack_set) = open
             && let Some(permits) = Permits::finalize(messages.count, &ack_set)
         {
-            let data = data.get_or_insert_with(|| entry_of(cx, frame)).clone();
+            let entry = || entry_of(cx, topic.name.tenant(), frame);
+            let (data, is_kept) = data.get_or_insert_with(entry).clone();
             let (count, batch) = (messages.count, messages.batch);
             let chosen = OutgoingEntry {
                 data,
@@ -157,7 +184,7 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, id: Positi
                 permits,
                 ack_set,
             };
-            open = deliver(sub, cx, &candidate, chosen, (id, partition), now);
+            open = deliver(sub, cx, &candidate, (chosen, is_kept), (id, partition), now);
         }
     }
     discards::count(
@@ -173,7 +200,7 @@ fn deliver(
     sub: &mut Subscription,
     cx: &mut EngineContext,
     candidate: &EntryDispatchKeys,
-    mut chosen: OutgoingEntry,
+    (mut chosen, is_kept): (OutgoingEntry, bool),
     (position, partition): (Position, i32),
     now: Now,
 ) -> Option<Vec<i64>> {
@@ -182,8 +209,10 @@ fn deliver(
         choose(sub, cx, candidate, &mut chosen).filter(|it| sub.can_read(cx, *it, chosen.batch));
     let admitted = readable.filter(|index| {
         let consumer = &sub.consumers[*index];
-        cx.output
-            .admit_at_once(consumer.outlet, prepare(consumer, &mut chosen.data))
+        is_kept
+            && cx
+                .output
+                .admit_at_once(consumer.outlet, prepare(consumer, &mut chosen.data))
     });
     let Some(consumer) = admitted else {
         let missed = sub.selection.as_mut().map_or(open, |it| it.missed(open));
