@@ -189,7 +189,8 @@ impl SocketBufferBudget {
     /// Resets the connections with the fullest kernel buffers, until `bytes` are freed or the
     /// remaining buffers fit in the memory budget of one direction. This is the last resort when
     /// the minimum buffers alone exhaust memory. Only the direction that holds more counts, so that
-    /// no slow reader is reset for a crowd of senders. Returns the number of reset connections.
+    /// no slow reader is reset for a crowd of senders. Sockets whose large message is being read
+    /// go last. Returns the number of reset connections.
     pub fn reset_fullest(&self, bytes: usize) -> usize {
         let measure = |it: Arc<SharedSocketBufferState>| {
             Some((log_failure(kernel::queued_memory(it.fd()))?, it))
@@ -202,7 +203,8 @@ impl SocketBufferBudget {
             false => (queued.1, socket),
         };
         let mut sockets = Vec::from_iter(both.into_iter().map(larger));
-        sockets.sort_unstable_by_key(|(queued, _)| *queued);
+        let now = Instant::now();
+        sockets.sort_by_cached_key(|(queued, it)| (!lock(&it.receiving).is_flowing(now), *queued));
         let total = received.max(written);
         let (mut excess, mut resets) = (bytes.min(total.saturating_sub(self.pool())), 0);
         while let Some((queued, socket)) = sockets.pop_if(|_| excess > 0) {

@@ -142,6 +142,11 @@ impl SocketReceiveBufferSizer {
         self.enlarge(budget, socket, wanted.min(share), quarters)
     }
 
+    /// Returns whether much data has just been read, so that the queued data will soon be read too.
+    pub(super) fn is_flowing(&self, now: Instant) -> bool {
+        self.burst >= BURST && now < self.since + WIDE_TIME
+    }
+
     /// Gives the buffer its usual size, however many sockets are busy.
     fn widen(&mut self, budget: &SocketBufferBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
         let usual = self.size.min(USUAL as u32);

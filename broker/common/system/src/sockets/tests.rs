@@ -218,3 +218,17 @@ fn the_last_resort_spares_connections_that_have_not_filled_the_memory() {
     assert!(kernel::is_writable(quiet.near.as_fd()).unwrap());
     assert!(kernel::is_writable(slow_reader.near.as_fd()).is_ok());
 }
+
+#[test]
+fn the_last_resort_takes_a_socket_that_is_being_read_last() {
+    let (budget, mut all) = connections(1, 60);
+    let mut large = all.pop().unwrap();
+    all.iter_mut().for_each(Connection::flood);
+    kernel::set_receive_buffer(large.near.as_fd(), 256 << 10).unwrap();
+    kernel::limit_window(large.near.as_fd(), 256 << 10).unwrap();
+    (0..3).for_each(|_| large.transfer());
+    large.flood();
+    large.share.received(256 << 10);
+    assert_eq!(budget.reset_fullest(1), 1);
+    assert!(kernel::is_writable(large.near.as_fd()).unwrap());
+}
