@@ -328,7 +328,7 @@ impl World {
         }
         for step in effects.schema_steps {
             let core = &mut self.cores[usize::from(index)];
-            core.engine.mail(index, vec![step.run()], now);
+            core.engine.mail(index, vec![step.run().into()], now);
             core.awake = true;
         }
         self.authentications.extend(effects.authentications);

@@ -187,6 +187,12 @@ impl From<CpuCoreMessage> for EngineMessage {
     }
 }
 
+impl From<crate::SchemaCheckStep> for EngineMessage {
+    fn from(step: crate::SchemaCheckStep) -> Self {
+        CpuCoreMessage::SchemaChecked(Box::new(step)).into()
+    }
+}
+
 /// The commands of producers and consumers, in the order in which their connection sent them.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is; its fields are the protocol's.

@@ -51,7 +51,7 @@ impl SchemaChecker {
                 let Some((core, step)) = queue.pop() else {
                     return;
                 };
-                let mut mail = vec![step.run()];
+                let mut mail = vec![step.run().into()];
                 while let Err(back) = post.send(core, core, mail) {
                     mail = back;
                     std::thread::sleep(RETRY);

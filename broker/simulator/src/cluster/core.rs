@@ -131,6 +131,10 @@ impl SimClusterCpuCore {
             );
         }
         is_busy |= self.driver.carry_out(engine, now);
+        for step in std::mem::take(&mut engine.effects().schema_steps) {
+            engine.mail(self.number, vec![step.run().into()], now);
+            is_busy = true;
+        }
         self.outbox.send();
         is_busy | self.send(has_read, now)
     }

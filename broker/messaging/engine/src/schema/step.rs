@@ -4,14 +4,13 @@
 use vela_limiter::{Charge, Owner};
 
 use super::{SchemaCheck, SchemaVersions};
-use crate::message::{CpuCoreMessage, EngineMessage};
 
 /// Bytes of definitions that one step parses, besides the last definition. The checks of different
 /// topics take turns in such steps.
 const CHECKED_BYTES: usize = 32 << 10;
 
-/// The next step of a schema check. The result of [`run`](Self::run) must be sent to the core that
-/// has requested it.
+/// The next step of a schema check. After [`run`](Self::run), it must be sent as a message to the
+/// core that has requested it.
 #[derive(Debug)]
 pub struct SchemaCheckStep {
     /// The tenant of the topic. Tenants should take turns.
@@ -25,11 +24,11 @@ pub struct SchemaCheckStep {
 }
 
 impl SchemaCheckStep {
-    /// Does the work, and returns the message with the result.
+    /// Does the work, and returns the step with its result.
     #[must_use]
-    pub fn run(mut self) -> EngineMessage {
+    pub fn run(mut self) -> Self {
         // The check keeps its result.
         let _ = self.check.advance(&self.versions, &mut { CHECKED_BYTES });
-        CpuCoreMessage::SchemaChecked(Box::new(self)).into()
+        self
     }
 }
