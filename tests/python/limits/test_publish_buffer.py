@@ -2,6 +2,7 @@
 
 Storage stands still for as long as a test wants (faultSyncHoldFile), so that nothing depends on how fast anything is."""
 
+import statistics
 import time
 from types import SimpleNamespace
 
@@ -130,7 +131,8 @@ class TestBytes:
         floods = [load_on(broker, topic) for _ in range(64)]
         for flood in floods:
             flood.publish([1], 8, size=MIB, together=1)
-        eventually(lambda: max(len(flood.receipts) for flood in floods) >= 6)
+        # The median, because the first floods have the broker to themselves until the others start.
+        eventually(lambda: statistics.median(len(flood.receipts) for flood in floods) >= 6)
         assert all(flood.receipts for flood in floods)
 
     def test_without_a_limit_hold_nobody(self, slow_broker, storage, load_on, topic):

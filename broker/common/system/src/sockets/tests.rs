@@ -142,7 +142,8 @@ fn a_buffer_shrinks_only_as_its_window_is_used_up() {
     budget.count.fetch_add(1000, Relaxed);
     budget.busy.fetch_add(1000, Relaxed);
     budget.receiving.replace(0, budget.pool());
-    budget.rebalance(Instant::now());
+    // The first transfers were a burst, which keeps its buffer for a second.
+    budget.rebalance(Instant::now() + Duration::from_secs(1));
     let window = kernel::path(connection.near.as_fd())
         .unwrap()
         .receive_window;
