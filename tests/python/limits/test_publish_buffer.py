@@ -125,13 +125,16 @@ class TestBytes:
             flood.wait_for(2)
             assert flood.ids() == [0, 1]
 
-    def test_of_equal_floods_are_confirmed_in_turn(self, slow_broker, load_on, topic):
+    def test_of_equal_floods_are_confirmed_in_turn(self, slow_broker, storage, load_on, topic):
         """The memory for incomplete messages has room for a quarter of them."""
         broker = slow_broker("--memory-limit", "128M", "--fault-sync-delay-millis", "50")
         floods = [load_on(broker, topic) for _ in range(64)]
+        # Otherwise the first floods could finish before the last have started.
+        storage.stop()
         for flood in floods:
             flood.publish([1], 8, size=MIB, together=1)
-        # The median, because the first floods have the broker to themselves until the others start.
+        time.sleep(1)
+        storage.go_on()
         eventually(lambda: statistics.median(len(flood.receipts) for flood in floods) >= 6)
         assert all(flood.receipts for flood in floods)
 
