@@ -8,6 +8,7 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
@@ -15,7 +16,7 @@ from pathlib import Path
 from harness.children import run
 from harness.programs import newest_build
 
-from . import draw, rules
+from . import backlog, draw, rules
 from .clients import Clients
 from .driver import Drivers
 from .model import NEIGHBOURS, SITES, Application
@@ -81,6 +82,9 @@ async def check(groups: list[list[Application]], binary: Path, folder: Path, pat
             confirmed = sum(sent.outcome == "confirmed" for it in runs for sent in it.history.sent.values())
             delivered = sum(len(seen.deliveries) for it in runs for seen in it.history.subscriptions.values())
             print(f"  {confirmed} messages confirmed, {delivered} deliveries, {time.monotonic() - began:.0f} s", flush=True)
+            remains = sum((backlog.summary(it.history, each) for it in runs for each in it.app.subscriptions), Counter[str]())
+            for reason, count in remains.items():
+                print(f"  {count} entries remain in a backlog: {reason or 'unexplained'}")
     return failures
 
 

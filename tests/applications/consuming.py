@@ -36,7 +36,7 @@ class Worker:
     async def open(self) -> Handle:
         it = self.it
         while not self._handle or isinstance(self._handle.driver.end, Killed):
-            self._last_cumulative, may_be_refused = [], it.selector == "keep" and not it.is_divided
+            self._last_cumulative, may_be_refused = [], it.keeps_unselected
             try:
                 self._handle = await self.clients.open(self.name, it.language, it.builder, it.options[self.number])
             except Refused:
@@ -237,4 +237,5 @@ class Team:
 
     async def clear(self) -> None:
         await self.admin(self.clients.region, "POST", f"namespaces/{self.it.app.tenant}/main/clearBacklog/{self.it.name}")
+        self.seen.cleared_at = time.monotonic()
         self.seen.waived_until |= dict.fromkeys(self._kinds, time.monotonic())

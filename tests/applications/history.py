@@ -6,6 +6,9 @@ from dataclasses import dataclass, field
 
 from .model import Producer
 
+#: Ledger and entry.
+Position = tuple[int, int]
+
 
 @dataclass
 class Sent:
@@ -20,6 +23,12 @@ class Sent:
     at: float = field(default_factory=time.monotonic)
     #: unknown, confirmed or aborted.
     outcome: str = "unknown"
+    #: How many of its sends have no receipt.
+    unanswered: int = 0
+
+    @property
+    def is_interrupted(self) -> bool:
+        return self.unanswered > 0
 
     @property
     def id(self) -> str:
@@ -45,6 +54,39 @@ class Delivery:
         return self.properties.get("id", "")
 
 
+@dataclass(frozen=True)
+class Chunk:
+    uuid: str
+    index: int
+    count: int
+
+
+@dataclass(frozen=True)
+class Entry:
+    position: Position
+    #: The id of its message; empty for a batch.
+    id: str
+    chunk: Chunk | None = None
+    #: It has a message that the consumers of a subscription leave to others.
+    is_unselected: bool = False
+
+    def __str__(self) -> str:
+        part = f" chunk {self.chunk.index + 1} of {self.chunk.count}" if self.chunk else ""
+        return f"{self.id or 'a batch'}{part} at {self.position[0]}:{self.position[1]}"
+
+
+@dataclass
+class Backlog:
+    """Of a subscription on one partition or segment."""
+
+    topic: str
+    size: int
+    #: All entries that a reader gets.
+    stored: list[Entry]
+    #: Those that are not acknowledged. None for a segment, whose cursors the admin API does not show.
+    entries: list[Entry] | None
+
+
 @dataclass
 class Consumption:
     """Of one subscription."""
@@ -59,6 +101,10 @@ class Consumption:
     waived_until: dict[int, float] = field(default_factory=dict)
     #: As last seen in the statistics.
     backlog: int | None = None
+    #: As last inspected.
+    remains: list[Backlog] | None = None
+    #: When the backlog was last cleared; 0 = never.
+    cleared_at: float = 0
 
 
 @dataclass

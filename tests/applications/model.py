@@ -132,6 +132,11 @@ class Subscription(Party):
         return self.type == "Shared" and self.selector == "keep"
 
     @property
+    def keeps_unselected(self) -> bool:
+        """Whether some messages wait for a consumer that never comes."""
+        return self.selector == "keep" and not self.is_divided
+
+    @property
     def drops_chunks(self) -> bool:
         """Whether a reconnect within a chunked message makes its client pass over that message, until it is opened again.
 

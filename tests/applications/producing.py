@@ -86,6 +86,8 @@ class Sender:
         handle = self._handle or await self.open()
         self.history.note(self.it.name, "sends " + " ".join(f"{sent.id}({len(sent.payload)}{'d' * bool(sent.delay_millis)})"
                                                              for sent in messages))
+        for sent in messages:
+            sent.unanswered += 1
         errors = await handle.call("send", gap=self.random.choice([0, 0, 1, 5]), schema=self.it.app.has("schema"), messages=[
             {"payload": base64.b64encode(sent.payload).decode(), "key": sent.key, "properties": sent.properties, "delay": sent.delay_millis,
              "sequence": sent.number if self.it.is_numbered else 0} for sent in messages], transaction=transaction)
@@ -93,4 +95,7 @@ class Sender:
             # A transaction that has timed out rightly refuses its sends.
             (self.history.note if transaction else self.history.error)(self.it.name, error)
         self.history.note(self.it.name, f"has {errors.count('')} receipts")
-        return [sent for sent, error in zip(messages, errors, strict=True) if not error]
+        stored = [sent for sent, error in zip(messages, errors, strict=True) if not error]
+        for sent in stored:
+            sent.unanswered -= 1
+        return stored

@@ -4,7 +4,8 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from .exclusions import DISCONNECT, LOSE_RECEIPTS, does, gets
+from . import backlog
+from .exclusions import LOSE_RECEIPTS
 from .history import History, Sent
 from .model import Application, Subscription
 
@@ -21,41 +22,14 @@ def missing(history: History, it: Subscription) -> list[str]:
             if sent.outcome == "confirmed" and name not in done and sent.at > seen.waived_until.get(sent.kind, 0)]
 
 
-def has_two_copies_of_a_failure(history: History, it: Subscription) -> bool:
-    """Java forgets the chunks of one copy of a message when it asks for the other again (docs/compatibility.md)."""
-    if it.language not in ("java", "v5") or it.failure != "nack" or not it.is_shared:
-        return False
-    seen = history.subscriptions[it.name]
-    copies = Counter((got.id, got.worker, got.redeliveries) for got in seen.deliveries if seen.failures[got.id] and got.id in history.sent)
-    return any(count > 1 and history.sent[name].producer.packing == "chunks" for (name, *_), count in copies.items())
-
-
-def has_ignored_index_acks(history: History, it: Subscription) -> bool:
-    """A client skips the parts of a redelivered batch that it has acknowledged, even if the broker ignores that (docs/compatibility.md)."""
-    is_ignored = it.has_index_acks and it.app.installation.settings.get("acknowledgmentAtBatchIndexLevelEnabled") is False
-    return is_ignored and gets(it, "batches", "key_batches") and (it.app.has(*DISCONNECT) or does(it, "reset", "seek"))
-
-
-def must_drain(history: History, it: Subscription) -> bool:
-    """Unselected messages may stay. So may the chunks of a message that was given up, repeated or cleared in part.
-
-    The Go client acknowledges the chunks one by one, so any reconnect can leave some."""
-    chunked = [sent for sent in history.sent.values() if sent.producer.packing == "chunks"]
-    has_stray_chunks = chunked and (any(sent.outcome == "unknown" for sent in chunked) or "clear" in it.actions
-                                    or it.app.has("kill", "cut", "kill_driver", "scalable") or has_two_copies_of_a_failure(history, it)
-                                    or (it.language == "go" and (it.app.has(*DISCONNECT) or does(it, "reset", "seek", "reopen"))))
-    has_unselected = it.selector == "keep" and not it.is_divided
-    return not (it.type == "Reader" or has_unselected or has_stray_chunks or has_ignored_index_acks(history, it))
-
-
 def delivery(history: History, it: Subscription) -> Iterator[str]:
     seen = history.subscriptions[it.name]
     if history.stalls:
         return
     if lacking := missing(history, it):
         yield f"{len(lacking)} confirmed messages have not arrived, such as {' '.join(lacking[:6])}; the backlog is {seen.backlog}"
-    elif must_drain(history, it) and seen.backlog != 0:
-        yield f"all messages are acknowledged, and the backlog is {seen.backlog}"
+    else:
+        yield from backlog.violations(history, it)
 
 
 def content(history: History, it: Subscription) -> Iterator[str]:
@@ -160,7 +134,7 @@ def discards(app: Application, history: History) -> Iterator[str]:
     # The counts begin anew when the topic is loaded, and a backlog is counted in entries.
     if app.has("unload", "restart", "kill", "restore", "postgres", "fail_over") or app.installation.settings.get("faultUnloadTopics"):
         return
-    if any(it.selector == "keep" and not it.is_divided for it in app.subscriptions) or history.stalls:
+    if any(it.keeps_unselected for it in app.subscriptions) or history.stalls:
         return
     drained = [seen for seen in history.subscriptions.values() if seen.backlog == 0]
     confirmed = {name for name, sent in history.sent.items() if sent.outcome == "confirmed" and sent.producer.region == 0}

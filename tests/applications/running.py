@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from . import rules
+from . import backlog, logs, rules
 from .clients import Clients
 from .commanding import Commander
 from .consuming import Team
@@ -89,18 +89,22 @@ class Run:
             self.history.note(who, f"{action} is done")
 
     async def _drain(self) -> None:
-        """Waits until nothing is owed, for as long as that gets less."""
+        """Waits until nothing is owed and the backlogs are explained, for as long as that gets less."""
         for team in self.teams:
             await team.await_open()
         least, since = None, time.monotonic()
         dropping = [team for team in self.teams if team.it.drops_chunks or team.it.drops_replay or may_miss_epoch(team.it)]
         while True:
             await self.operator.observe()
-            left = (sum(len(rules.missing(self.history, it)) for it in self.app.subscriptions),
-                    sum(self.history.subscriptions[it.name].backlog or 0 for it in self.app.subscriptions
-                        if rules.must_drain(self.history, it)))
-            if left == (0, 0):
+            lacking = sum(len(rules.missing(self.history, it)) for it in self.app.subscriptions)
+            # Most backlogs only need a moment for the last acknowledgments.
+            if not lacking and least and (inspected := [it for it in self.app.subscriptions if backlog.needs_inspection(self.history, it)]):
+                await logs.inspect(self.clients, inspected)
+                await self.operator.observe()
+            wrong = [it for it in self.app.subscriptions if any(backlog.violations(self.history, it))]
+            if not lacking and not wrong:
                 return
+            left = (lacking, sum(self.history.subscriptions[it.name].backlog or 0 for it in wrong))
             if least is None or left < least:
                 least, since = left, time.monotonic()
             elif time.monotonic() > since + self.clients.patience:

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from . import rules
-from .history import Delivery, History, Sent
+from . import logs, rules
+from .history import Backlog, Chunk, Delivery, Entry, History, Sent
 from .model import Application, Installation, Producer, Subscription
 
-TWICE = ["deduplication"]
+TWICE, LEFT = ["deduplication"], ["delivery"]
 
 
 class Case:
@@ -26,6 +26,9 @@ class Case:
             self.history.sent[sent.id] = sent
             self.got.append(Delivery(0, sent.payload, "", sent.properties, f"1:{number}", 0))
             self.seen.finished.add(sent.id)
+
+    def keep(self, stored, left):
+        self.seen.backlog, self.seen.remains = len(left), [Backlog("t", len(left), stored, [stored[at] for at in left])]
 
     def broken(self):
         return sorted({text.partition(":")[0] for text in rules.judge(self.app, self.history)})
@@ -60,21 +63,110 @@ def test_discards_balance(count, broken):
     assert case.broken() == broken
 
 
-@pytest.mark.parametrize(("redeliveries", "failures", "broken"), [(0, 1, []), (1, 1, ["delivery"]), (0, 0, ["delivery"])])
-def test_chunks_may_stay_only_after_two_copies_of_a_failed_message(redeliveries, failures, broken):
+def chunked(stored, left, language="java"):
+    """p.0 has three chunks. `stored` has their indexes in the order of the topic, and `left` the places of those in the backlog."""
     case = Case("Shared")
-    case.app.producers[0].packing, case.seen.backlog, case.seen.failures["p.0"] = "chunks", 2, failures
-    case.got.append(replace(case.got[0], redeliveries=redeliveries))
+    case.app.producers[0].packing, case.app.features, case.it.language = "chunks", [], language
+    case.keep([Entry((1, at), "p.0", Chunk("u", index, 3)) for at, index in enumerate(stored)], left)
+    return case
+
+
+@pytest.mark.parametrize("event", ["kill", "cut", "kill_driver", "scalable"])
+@pytest.mark.parametrize("left", [[0], [2], [0, 1, 2]])
+def test_no_event_excuses_the_chunks_of_a_whole_message(event, left):
+    case = chunked([0, 1, 2], left)
+    case.app.actions, case.history.sent["p.0"].unanswered = [event], 1
+    assert case.broken() == LEFT
+
+
+@pytest.mark.parametrize(("unanswered", "broken"), [(1, []), (0, LEFT)])
+def test_the_chunks_of_an_interrupted_send_may_stay(unanswered, broken):
+    case = chunked([0, 1], [0, 1])
+    case.history.sent["p.0"].unanswered = unanswered
     assert case.broken() == broken
 
 
-@pytest.mark.parametrize(("setting", "actions", "broken"),
-                         [(False, ["unload"], []), (True, ["unload"], ["delivery"]), (False, [], ["delivery"])])
-def test_a_batch_may_stay_only_after_a_reconnect_with_ignored_index_acknowledgments(setting, actions, broken):
+@pytest.mark.parametrize("other", [Entry((1, 2), "p.1"), Entry((1, 2), ""), Entry((1, 2), "p.1", Chunk("u", 0, 3))])
+def test_orphaned_chunks_excuse_no_other_entry(other):
+    case = chunked([0, 1], [0, 1])
+    case.history.sent["p.0"].unanswered = 1
+    case.keep([*case.seen.remains[0].stored, other], [0, 1, 2])
+    assert case.broken() == LEFT
+
+
+@pytest.mark.parametrize("is_segment", [False, True])
+def test_orphaned_chunks_excuse_no_entry_that_readers_do_not_get(is_segment):
+    case = chunked([0, 1], [0, 1])
+    case.history.sent["p.0"].unanswered, part = 1, case.seen.remains[0]
+    part.entries = None if is_segment else part.entries
+    assert case.broken() == []
+    case.seen.backlog = part.size = 3
+    assert case.broken() == LEFT
+
+
+@pytest.mark.parametrize(("events", "left", "broken"),
+                         [(["kill"], [3], []), (["kill"], [0, 3], LEFT), (["kill", "deduplication"], [3], LEFT), (["unload"], [3], LEFT)])
+def test_a_chunk_that_was_sent_again_may_stay(events, left, broken):
+    case = chunked([0, 1, 2, 2], left)
+    case.app.features = events
+    assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("after", "left", "broken"), [(1, [1, 2], []), (1, [0, 1], LEFT), (-0.001, [1, 2], LEFT)])
+def test_the_rest_of_a_cleared_message_may_stay(after, left, broken):
+    case = chunked([0, 1, 2], left)
+    case.seen.cleared_at = case.history.sent["p.0"].at + after
+    assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("actions", "left", "broken"), [(["unload"], [1, 2], []), (["unload"], [0, 1, 2], LEFT), ([], [1, 2], LEFT)])
+def test_go_may_leave_some_chunks_after_a_reconnect(actions, left, broken):
+    case = chunked([0, 1, 2], left, "go")
+    case.app.actions = actions
+    assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("language", "letter", "broken"), [("java", 0, []), ("java", 1, LEFT), ("rust", 0, LEFT)])
+def test_java_may_leave_the_chunks_of_a_dead_letter(language, letter, broken):
+    case = chunked([0, 1, 2], [0, 1], language)
+    case.seen.failures[f"p.{letter}"] = 2
+    case.seen.dead_letters.append(case.got[letter])
+    assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("copied", "redeliveries", "failures", "broken"),
+                         [(0, 0, 1, []), (0, 1, 1, LEFT), (0, 0, 0, LEFT), (1, 0, 1, LEFT)])
+def test_java_may_leave_chunks_after_two_copies_of_a_failed_message(copied, redeliveries, failures, broken):
+    case = chunked([0, 1, 2], [0, 1])
+    case.seen.failures[f"p.{copied}"] = failures
+    case.got.append(replace(case.got[copied], redeliveries=redeliveries))
+    assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("is_stored", "left", "broken"), [(True, [0], []), (True, [], LEFT), (True, [0, 1], LEFT), (False, [], LEFT)])
+def test_exactly_the_unselected_messages_stay(is_stored, left, broken):
+    case = Case()
+    case.it.selector, case.seen.waived_until = "keep", {0: float("inf")}
+    case.seen.finished.remove(case.got.pop(0).id)
+    case.keep([Entry((1, 0), "p.0", is_unselected=True)] * is_stored + [Entry((1, 1), "p.1")], left)
+    assert case.broken() == broken
+
+
+@pytest.mark.parametrize(("setting", "actions", "name", "broken"),
+                         [(False, ["unload"], "", []), (False, ["unload"], "p.0", LEFT),
+                          (True, ["unload"], "", LEFT), (False, [], "", LEFT)])
+def test_a_batch_may_stay_only_after_a_reconnect_with_ignored_index_acknowledgments(setting, actions, name, broken):
     case = Case()
     case.app.installation.settings["acknowledgmentAtBatchIndexLevelEnabled"] = setting
-    case.app.producers[0].packing, case.app.actions, case.seen.backlog = "batches", actions, 1
+    case.app.producers[0].packing, case.app.actions = "batches", actions
+    case.keep([Entry((1, 0), name)], [0])
     assert case.broken() == broken
+
+
+def test_a_cursor_gives_the_unacknowledged_entries():
+    entries = [Entry((ledger, number), "") for ledger in (7, 12) for number in range(4)]
+    cursor = {"markDeletePosition": "7:0", "individuallyDeletedMessages": "[(7:1..7:2],(12:-1..12:1]]"}
+    assert [it.position for it in logs.unacknowledged(entries, cursor)] == [(7, 1), (7, 3), (12, 2), (12, 3)]
 
 
 @pytest.mark.parametrize(("is_numbered", "delay", "broken"), [(True, 100, []), (True, 0, TWICE), (False, 100, TWICE)])
