@@ -114,9 +114,13 @@ class Commander:
         return done.returncode, done.stderr
 
     async def _vela(self, line: str, code: int = 0) -> None:
-        """Repeats a command that fails, because its broker may be down."""
+        """Repeats a command that fails, because its broker may be down. A reset may be refused as in `Team.reset`."""
+        may_be_refused = any(f"subscriptions reset {self.app.topic} {it.name} " in line and it.success == "cumulative"
+                             for it in self.app.subscriptions)
         end = time.monotonic() + self.clients.patience
         while (done := await self._run("vela", line))[0] != code:
+            if may_be_refused and done[0] == 1 and "cumulative" in done[1]:
+                return
             if done[0] == 0 or time.monotonic() > end:
                 raise Stuck(f"vela {line} ends with {done[0]}: {done[1]}")
             await asyncio.sleep(1)

@@ -212,9 +212,11 @@ class Team:
                 await self.workers[0].close()
 
     async def reset(self) -> None:
-        """Consumers go on acknowledging what they hold, so no message is owed again."""
+        """Consumers go on acknowledging what they hold, so no message is owed again.
+
+        A broker may refuse it while a consumer is connected whose next cumulative acknowledgment would pass the replay."""
         route = "seek?timestamp=1" if self.it.app.has("scalable") else "resetcursor/1"
-        await self.admin(self.clients.region, "POST", f"{self.path}/{route}")
+        await self.admin(self.clients.region, "POST", f"{self.path}/{route}", allowed=(409,) if self.it.success == "cumulative" else ())
 
     async def recreate(self) -> None:
         async with self._paused(connected=1):

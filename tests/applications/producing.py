@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import itertools
+import re
 import time
 from random import Random
 
@@ -18,6 +19,7 @@ class Sender:
         self.random = Random(f"{it.app.seed}/{it.name}/sends")
         self._numbers = itertools.count(1)
         self._handle: Handle | None = None
+        self._is_fenced = False
 
     async def open(self) -> Handle:
         if not self._handle or self._handle.driver.end:
@@ -77,6 +79,10 @@ class Sender:
                 await asyncio.sleep(self.random.choice([0, 0.2, 1.5]))
             for sent in messages:
                 sent.outcome = transaction.outcome
+            if self._is_fenced:
+                self.history.note(self.it.name, "is refused, and goes on without batching")
+                self.it.options["DisableBatching"], self._is_fenced = True, False
+                await self.close()
         except (Failed, Killed) as error:
             self.history.error(self.it.name, repr(error))
 
@@ -94,6 +100,9 @@ class Sender:
         for error in set(errors) - {""}:
             # A transaction that has timed out rightly refuses its sends.
             (self.history.note if transaction else self.history.error)(self.it.name, error)
+            # A broker may refuse Go's batches in transactions, whose ids it cannot trust. The library then closes the producer.
+            if transaction and self.it.options.get("DisableBatching") is False and re.search("(?i)fenced|producer.*closed", error):
+                self._is_fenced = True
         self.history.note(self.it.name, f"has {errors.count('')} receipts")
         stored = [sent for sent, error in zip(messages, errors, strict=True) if not error]
         for sent in stored:

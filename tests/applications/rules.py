@@ -124,7 +124,9 @@ def discards(app: Application, history: History) -> Iterator[str]:
     if history.discards is None:
         return
     actions = {action for it in app.subscriptions for action in it.actions}
-    given = {"duplicate": app.has("deduplication", "regions"), "skipped": "clear" in actions, "subscription_deleted": "recreate" in actions,
+    # A broker may recognise an identical resend without deduplication.
+    given = {"duplicate": app.has("deduplication", "regions") or any(map(backlog.may_send_twice, app.producers)),
+             "skipped": "clear" in actions, "subscription_deleted": "recreate" in actions,
              "selector": any(it.selector in ("subscription", "drop") for it in app.subscriptions),
              "other_cluster": any(it.is_replicated for it in app.subscriptions),
              "incomplete_chunks": app.has("chunks") and app.has("scalable")}
