@@ -16,7 +16,7 @@ from pathlib import Path
 from harness.children import run
 from harness.programs import newest_build
 
-from . import backlog, draw, rules
+from . import backlog, client_faults, draw, rules
 from .clients import Clients
 from .driver import Drivers
 from .model import NEIGHBOURS, SITES, Application
@@ -33,6 +33,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--site", choices=SITES, help=f"by default they take turns, each for {NEIGHBOURS} seeds")
     parser.add_argument("--patience", type=float, default=90, help="seconds without progress after which an application has failed")
     parser.add_argument("--logs", type=Path, help="where the folder with the histories and logs of a failed run is made")
+    parser.add_argument("--client-faults", nargs="*", choices=client_faults.CASES, metavar="CASE",
+                        help="only the fixed cases of the clients' faults, or those named; without --seed they run before the seeds")
     parser.add_argument("--show", action="store_true", help="print the draws, and run nothing")
     return parser.parse_args()
 
@@ -66,13 +68,13 @@ def passes(it: Run, folder: Path) -> bool:
     return not violations
 
 
-async def check(groups: list[list[Application]], binary: Path, folder: Path, patience: float) -> int:
-    """Returns how many applications have failed."""
+async def check(groups: list[list[Application]], cases: list[str], binary: Path, folder: Path, patience: float) -> int:
+    """Returns how many applications and cases have failed."""
     # Admin calls that wait for a broker must leave a thread to start it.
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(5 * NEIGHBOURS))
     run("openssl", "genrsa", "-traditional", "-out", folder / "private.pem", "2048")
     run("openssl", "rsa", "-in", folder / "private.pem", "-pubout", "-out", folder / "public.pem")
-    failures = 0
+    failures = await client_faults.check(cases, binary, folder, patience) if cases else 0
     with closing(Drivers(folder, patience)) as drivers:
         for apps in groups:
             began, shared = time.monotonic(), apps[0].installation
@@ -91,13 +93,16 @@ async def check(groups: list[list[Application]], binary: Path, folder: Path, pat
 def main() -> int:
     options = parse()
     groups = draw.neighbourhoods(options.seed or list(range(options.first, options.first + options.count)), options.site)
+    cases = [] if options.seed else list(client_faults.CASES)
+    if options.client_faults is not None:
+        groups, cases = [], options.client_faults or list(client_faults.CASES)
     if options.show:
         print(*(describe(app) for apps in groups for app in apps), sep="\n")
         return 0
     folder = Path(tempfile.mkdtemp(prefix="vela-applications-", dir=options.logs))
     print(f"After a failure the logs stay in {folder}.")
-    failures = asyncio.run(check(groups, options.vela or newest_build() / "vela", folder, options.patience))
-    print(f"{failures} of {sum(map(len, groups))} applications have failed")
+    failures = asyncio.run(check(groups, cases, options.vela or newest_build() / "vela", folder, options.patience))
+    print(f"{failures} of {sum(map(len, groups))} applications and {len(cases)} cases have failed")
     if not failures:
         shutil.rmtree(folder)
     return int(failures > 0)

@@ -12,6 +12,7 @@ from typing import Any
 from .clients import Clients, Refused
 from .draw import draw_workers
 from .driver import Failed, Handle, Killed
+from .exclusions import gets
 from .history import Delivery
 from .model import KINDS, Subscription, selecting
 
@@ -90,7 +91,7 @@ class Worker:
         await asyncio.sleep(0 if self.clients.is_ending else self.random.choice([0, 0.05, 0.3]))
         if self.it.failure != "timeout":
             await self._settle(handle, self.it.failure, failed)
-        if self.it.success == "transaction":
+        if self.it.success == "transaction" and not (self.it.mixes_acks and self.random.random() < 0.5):
             return await self._transact(handle, done)
         self.seen.finished.update(done.values())
         if self.it.success == "cumulative":
@@ -153,10 +154,12 @@ class Team:
                 await self.admin(region, "POST", f"{self.path}/replicatedSubscriptionStatus", True)
 
     async def read_dead_letters(self) -> None:
-        who, options = f"{self.it.name}/dead", {"topic": self.it.dead_topic, "subscription_name": "dead"}
+        # The Python client drops a chunked message if it reconnects partway through.
+        language, option = ("rust", "subscription") if gets(self.it, "chunks") else ("python", "subscription_name")
+        who, options = f"{self.it.name}/dead", {"topic": self.it.dead_topic, option: "dead"}
         while True:
             with suppress(Killed):
-                handle = await self.clients.open(who, "python", "consumer", options)
+                handle = await self.clients.open(who, language, "consumer", options)
                 while True:
                     for message in await handle.call("receive", most=50):
                         self.seen.dead_letters.append(letter := delivery(0, message))

@@ -87,6 +87,7 @@ def subscription(app: Application, name: str) -> Subscription:
         setattr(it, trait, random.choice(values))
         if exclusions.applies(exclusions.SUBSCRIPTIONS, it):
             setattr(it, trait, before)
+    it.mixes_acks = it.success == "transaction" and Random(f"{app.seed}/{name}/mixes").random() < 0.4
     extend(it, it.actions, TEAM_ACTIONS, exclusions.SUBSCRIPTIONS, random)
     draw_workers(it)
     return it

@@ -71,6 +71,51 @@ PRODUCERS: Rules[Producer] = {
         lambda it: it.is_exclusive and it.app.has("regions", "scalable"),
 }
 
+#: `client_faults.py` shows that they still exist.
+CLIENT_FAULTS: Rules[Subscription] = {
+    "Go 0.19 parses the ciphertext of a batch without `uncompressed_size`, as Java sends it, and discards it as corrupt":
+        lambda it: it.language == "go" and it.app.has("encryption")
+        and any(each.batches and each.language in ("java", "v5") for each in it.app.producers),
+    "without `uncompressed_size`, which Python sends only with compression, Go 0.19 returns the last chunk or the ciphertext":
+        lambda it: it.language == "go" and any(each.language == "python" and "compression_type" not in each.options
+                                               and (each.packing == "chunks" or it.app.has("encryption")) for each in it.app.producers),
+    "Go 0.19 cannot acknowledge a chunked message on several topics, of which a retry topic is one: `consumer is nil`":
+        lambda it: it.language == "go" and (it.naming != "name" or it.failure == "later") and gets(it, "chunks"),
+    "a reader of Go 0.19 that reconnects skips the entry that its dispatcher holds":
+        lambda it: (it.language, it.type) == ("go", "Reader") and it.app.has(*DISCONNECT),
+    "after a seek on several partitions or topics, Java 4.2.4 was seen to hand over even the messages of one batch out of order":
+        lambda it: it.language == "java" and does(it, "seek") and it.type != "Shared" and (it.naming != "name" or not it.app.has("plain")),
+    "a consumer of Go 0.19 that has failed to open a new partition keeps nil for it, and panics in `Close`":
+        lambda it: it.language == "go" and it.app.has("grow") and it.app.has(*DISCONNECT),
+    "Python was seen to crash, and to alter a dead letter, when its consumer reconnected or closed meanwhile (docs/compatibility.md)":
+        lambda it: it.language == "python" and it.retries and (it.app.has(*DISCONNECT) or does(it, *CLOSE, "reset", "clear")),
+    "Python crashes when it sends a chunked message to the dead letter topic (docs/compatibility.md)":
+        lambda it: it.language == "python" and it.retries and gets(it, "chunks"),
+    "Python aborts its process if a seek fails on two partitions (docs/compatibility.md)":
+        lambda it: it.language == "python" and does(it, "seek") and it.app.has("partitioned") and it.app.has(*DISCONNECT),
+    "a stream consumer of 5.0.1 acknowledges the older messages that it has prefetched from a moved key bucket (docs/guarantees.md)":
+        lambda it: it.builder == "stream" and it.size > 1 and it.app.has("scalable") and it.app.has("kill_driver"),
+    "a queue consumer of 5.0.1 never tries again to create its producer of dead letters, and then keeps such messages":
+        lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
+    "a queue consumer of 5.0.1 sends dead letters without chunking, and keeps a message that is too large for that":
+        lambda it: it.language == "v5" and it.retries and gets(it, "chunks"),
+    "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":
+        lambda it: it.language in ("java", "v5") and it.failure == "timeout" and gets(it, "chunks"),
+    "Java acknowledges all chunks only with the first of two copies of a message, whose transaction can abort (docs/compatibility.md)":
+        lambda it: it.language in ("java", "v5") and it.success == "transaction" and gets(it, "chunks") and does(it, "reset", "seek"),
+    "Java 4.2.4 was seen to leave a consumer on a partition that was added while it closed (docs/compatibility.md)":
+        lambda it: it.language == "java" and it.app.has("grow") and does(it, *CLOSE),
+    "after an acknowledgment timeout, Java drops the messages of partitions that are added later (docs/compatibility.md)":
+        lambda it: it.language == "java" and it.failure == "timeout" and it.type in ("Exclusive", "Failover") and it.app.has("grow"),
+    "Java 4.2.4 was seen to stay connected to a partition after it had unsubscribed or closed during an outage":
+        lambda it: it.language == "java" and does(it, "recreate") and it.app.has(*LOSE_RECEIPTS, "restart", "restore")
+        and (it.naming != "name" or not it.app.has("plain")),
+    "a checkpoint consumer of 5.0.1 is sent encrypted messages and returns none, despite its encryptionPolicy":
+        lambda it: it.builder == "checkpoint" and it.app.has("encryption"),
+    "a cumulative acknowledgment takes the chunks of a message that the client has dropped, or that another producer has interrupted":
+        lambda it: it.success == "cumulative" and gets(it, "chunks") and (it.drops_chunks or len(it.app.producers) > 1),
+}
+
 SUBSCRIPTIONS: Rules[Subscription] = {
     # What does not exist.
     "only the V5 API and Shared consumers of the Rust client know scalable topics":
@@ -113,58 +158,17 @@ SUBSCRIPTIONS: Rules[Subscription] = {
     # Limits that the manual names.
     "acknowledging parts of a batch in several transactions needs batch index acknowledgment (client/README.md)":
         lambda it: not it.has_index_acks and it.success == "transaction",
-    "without deduplication, chunks that are sent again are stored again, and consumers drop such a message (docs/compatibility.md)":
-        lambda it: it.language in ("python", "go") and gets(it, "chunks") and it.app.has(*LOSE_RECEIPTS)
-        and not it.app.has("deduplication"),
     "only the loaded topic knows of a reader's seek by time, until the reader has reconnected (docs/compatibility.md)":
         lambda it: it.type == "Reader" and does(it, "seek") and it.app.has("unload", "restart", "kill", "restore", "move"),
     "a client skips the parts of a redelivered batch that it has acknowledged, even if the broker ignores that (docs/compatibility.md)":
         lambda it: it.has_index_acks and it.failure and gets(it, "batches", "key_batches")
         and it.app.installation.settings.get("acknowledgmentAtBatchIndexLevelEnabled") is False,
-    # Faults of clients.
-    "Go 0.19 parses the ciphertext of a batch without `uncompressed_size`, as Java sends it, and discards it as corrupt":
-        lambda it: it.language == "go" and it.app.has("encryption")
-        and any(each.batches and each.language in ("java", "v5") for each in it.app.producers),
-    "without `uncompressed_size`, which Python sends only with compression, Go 0.19 returns the last chunk or the ciphertext":
-        lambda it: it.language == "go" and any(each.language == "python" and "compression_type" not in each.options
-                                               and (each.packing == "chunks" or it.app.has("encryption")) for each in it.app.producers),
-    "Go 0.19 cannot acknowledge a chunked message on several topics: `consumer is nil`":
-        lambda it: it.language == "go" and it.naming != "name" and gets(it, "chunks"),
-    "a reader of Go 0.19 that reconnects skips the entry that its dispatcher holds":
-        lambda it: (it.language, it.type) == ("go", "Reader") and it.app.has(*DISCONNECT),
-    "after a seek on several partitions or topics, Java 4.2.4 was seen to hand over even the messages of one batch out of order":
-        lambda it: it.language == "java" and does(it, "seek") and it.type != "Shared" and (it.naming != "name" or not it.app.has("plain")),
-    "a consumer of Go 0.19 that has failed to open a new partition keeps nil for it, and panics in `Close`":
-        lambda it: it.language == "go" and it.app.has("grow") and it.app.has(*DISCONNECT),
-    "Python was seen to crash, and to alter a dead letter, when its consumer reconnected or closed meanwhile (docs/compatibility.md)":
-        lambda it: it.language == "python" and it.retries and (it.app.has(*DISCONNECT) or does(it, *CLOSE, "reset", "clear")),
-    "Python aborts its process if a seek fails on two partitions (docs/compatibility.md)":
-        lambda it: it.language == "python" and does(it, "seek") and it.app.has("partitioned") and it.app.has(*DISCONNECT),
-    "a stream consumer of 5.0.1 acknowledges the older messages that it has prefetched from a moved key bucket (docs/guarantees.md)":
-        lambda it: it.builder == "stream" and it.size > 1 and it.app.has("scalable") and it.app.has("kill_driver"),
-    "a queue consumer of 5.0.1 never tries again to create its producer of dead letters, and then keeps such messages":
-        lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
-    "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":
-        lambda it: it.language in ("java", "v5") and it.failure == "timeout" and gets(it, "chunks"),
-    "Java acknowledges all chunks only with the first of two copies of a message, whose transaction can abort (docs/compatibility.md)":
-        lambda it: it.language in ("java", "v5") and it.success == "transaction" and gets(it, "chunks") and does(it, "reset", "seek"),
-    "Java 4.2.4 was seen to leave a consumer on a partition that was added while it closed (docs/compatibility.md)":
-        lambda it: it.language == "java" and it.app.has("grow") and does(it, *CLOSE),
-    "after an acknowledgment timeout, Java drops the messages of partitions that are added later (docs/compatibility.md)":
-        lambda it: it.language == "java" and it.failure == "timeout" and it.type in ("Exclusive", "Failover") and it.app.has("grow"),
-    "Java 4.2.4 was seen to stay connected to a partition after it had unsubscribed or closed during an outage":
-        lambda it: it.language == "java" and does(it, "recreate") and it.app.has(*LOSE_RECEIPTS, "restart", "restore")
-        and (it.naming != "name" or not it.app.has("plain")),
-    "a checkpoint consumer of 5.0.1 is sent encrypted messages and returns none, despite its encryptionPolicy":
-        lambda it: it.builder == "checkpoint" and it.app.has("encryption"),
-    "a cumulative acknowledgment takes the chunks of a message that the client has dropped, or that another producer has interrupted":
-        lambda it: it.success == "cumulative" and gets(it, "chunks") and (it.drops_chunks or len(it.app.producers) > 1),
+    **CLIENT_FAULTS,
     # Limits of the check.
     "only Shared consumers in Java and Rust acknowledge in transactions":
         lambda it: it.success == "transaction" and not (it.app.has("transactions") and it.type == "Shared"
                                                         and it.language in ("java", "v5", "rust")),
-    "dead letters are read in one region, unencrypted and in one piece":
-        lambda it: it.retries and (gets(it, "chunks") or it.app.has("encryption", "fail_over")),
+    "dead letters are read in one region, and unencrypted": lambda it: it.retries and it.app.has("encryption", "fail_over"),
     "the check neither rewinds a retry topic nor finds it by a pattern":
         lambda it: it.failure == "later" and (does(it, "seek", "recreate") or it.naming == "pattern"),
     "in Python, and for readers outside Java, no option makes the client look for new partitions soon":

@@ -21,7 +21,7 @@ EARLIEST = {"ledgerId": 2**64 - 1, "entryId": 2**64 - 1}
 
 def read_entries(region: Region, topic: str, kinds: frozenset[int] | None = None) -> list[Entry]:
     """The entries that a reader gets; with `kinds`, only those that have a message of these kinds."""
-    properties = selecting(kinds) | {"jms.selector.reject.action": "drop"} if kinds else {}
+    properties = selecting(kinds) if kinds else {}
     entries = []
     with region.connect(topic) as connection:
         connection.subscribe(topic, f"log-{uuid.uuid4().hex}", durable=False, start_message_id=EARLIEST,

@@ -113,6 +113,8 @@ class Subscription(Party):
     is_late: bool
     #: Names of methods of `Team`.
     actions: list[str]
+    #: With `success` "transaction": half of the acknowledgments are outside transactions.
+    mixes_acks: bool = False
     #: For each worker.
     options: list[dict[str, Any]] = field(default_factory=list)
 

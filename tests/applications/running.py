@@ -96,9 +96,11 @@ class Run:
         dropping = [team for team in self.teams if team.it.drops_chunks or team.it.drops_replay or may_miss_epoch(team.it)]
         while True:
             await self.operator.observe()
-            lacking = sum(len(rules.missing(self.history, it)) for it in self.app.subscriptions)
+            owed = {it.name: len(rules.missing(self.history, it)) for it in self.app.subscriptions}
+            lacking = sum(owed.values())
+            inspected = [it for it in self.app.subscriptions if not owed[it.name] and backlog.needs_inspection(self.history, it)]
             # Most backlogs only need a moment for the last acknowledgments.
-            if not lacking and least and (inspected := [it for it in self.app.subscriptions if backlog.needs_inspection(self.history, it)]):
+            if inspected and least:
                 await logs.inspect(self.clients, inspected)
                 await self.operator.observe()
             wrong = [it for it in self.app.subscriptions if any(backlog.violations(self.history, it))]

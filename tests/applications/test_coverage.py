@@ -8,7 +8,7 @@ import pytest
 
 from harness.programs import ROOT
 
-from . import draw
+from . import client_faults, draw, exclusions
 from .choices import Excluded
 from .driver import Drivers
 from .model import LANGUAGES, NEIGHBOURS
@@ -56,3 +56,11 @@ def test_policies(apps):
 def test_settings(apps):
     names = [name for name, (section, _) in broker.documented_settings().items() if section not in other_settings.SECTIONS]
     check(broker.SETTINGS | other_settings.SETTINGS, names, [app.installation.settings for app in apps])
+
+
+def test_each_fault_of_a_client_has_a_case_or_is_a_race():
+    named = [*(case.exclusion for case in client_faults.CASES.values()), *client_faults.WITHOUT_A_CASE]
+    reasons = [*exclusions.PRODUCERS, *exclusions.SUBSCRIPTIONS]
+    matches = [[reason for reason in reasons if reason.startswith(beginning)] for beginning in named]
+    assert [beginning for beginning, found in zip(named, matches, strict=True) if len(found) != 1] == []
+    assert set(exclusions.CLIENT_FAULTS) - {found[0] for found in matches} == set()

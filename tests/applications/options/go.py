@@ -4,6 +4,7 @@ from typing import Any
 
 from .. import choices
 from ..choices import ConsumerTable, Context, ProducerTable, excluded, when
+from ..exclusions import gets
 from ..model import PRIVATE_KEY, PUBLIC_KEY, Subscription
 
 MS = 1_000_000
@@ -18,6 +19,11 @@ def waits_for_acks(c: Context[Subscription]) -> bool:
 def queue_size(c: Context[Subscription]) -> Any:
     """The client never returns the permit of a last chunk that it cannot join to a message, so a few of those stop a small queue."""
     return c.one(50, None) if c.it.app.has("chunks") else choices.queue_size(c)
+
+
+def letter_options(c: Context[Subscription]) -> dict[str, bool]:
+    """Without chunking, a large dead letter cannot be sent."""
+    return {"EnableChunking": True, "DisableBatching": True} if gets(c.it, "chunks") else {}
 
 
 ALL: choices.Table[Any] = {"Topic": lambda c: c.it.app.topic, "Schema": lambda c: c.it.app.has("schema")}
@@ -72,7 +78,7 @@ CONSUMER: ConsumerTable = {
     "Type": lambda c: ["Exclusive", "Shared", "Failover", "Key_Shared"].index(c.it.type),
     "SubscriptionInitialPosition": lambda c: 1,
     "DLQ": lambda c: when(c.it.retries, {"MaxDeliveries": c.it.retries + 1, "DeadLetterTopic": c.it.dead_topic,
-                                         "RetryLetterTopic": c.it.retry_topic}),
+                                         "RetryLetterTopic": c.it.retry_topic, "ProducerOptions": letter_options(c)}),
     "RetryEnable": lambda c: c.it.failure == "later",
     "KeySharedPolicy": lambda c: when(c.it.type == "Key_Shared", {"Mode": 1, "HashRanges": choices.hash_range(c)}
                                       if c.it.key_mode == "sticky" else {"AllowOutOfOrderDelivery": c.it.key_mode == "unordered"}),
