@@ -109,7 +109,10 @@ async def go_panics_after_it_has_missed_a_partition(b: Bench) -> None:
     with b.region.connect(b.topic) as rival:
         rival.subscribe(f"{b.topic}-partition-1", "s")
         await asyncio.to_thread(rival.expect_silence, QUIET_SECONDS)
-        await expect_crash(consumer.call("close"))
+    # `Close` can return while the panic unwinds.
+    await error_of(consumer.call("close"))
+    await asyncio.sleep(1)
+    await expect_crash(consumer.driver.call("options"))
 
 
 @case("Python crashes when it sends a chunked message")

@@ -97,6 +97,12 @@ def draw_workers(it: Subscription) -> None:
     it.options = [draw_table(BUILDERS[it.language][it.builder], it, f"{it.app.seed}/{it.name}", worker) for worker in range(it.size)]
 
 
+def can_abandon(app: Application) -> bool:
+    """`Operator.abandon` sends raw frames, without a schema or encryption, and needs access to the topic."""
+    has_chunks = any(it.packing == "chunks" for it in app.producers)
+    return has_chunks and not app.has("scalable", "schema", "encryption") and not any(it.is_exclusive for it in app.producers)
+
+
 def application(seed: int, site: str | None = None) -> Application:
     random, shared = Random(f"application/{seed}"), installation(seed, site)
     shapes = ["plain", "plain", "partitioned", "scalable"]
@@ -105,6 +111,8 @@ def application(seed: int, site: str | None = None) -> Application:
         extend(app, names, chances, exclusions.APPLICATIONS, random)
     count = random.randint(1, 3)
     app.producers = [producer(app, f"p{number}", count == 1) for number in range(count)]
+    if can_abandon(app) and Random(f"{seed}/abandon").random() < 0.5:
+        app.actions.append("abandon")
     app.subscriptions = [subscription(app, f"s{number}") for number in range(random.randint(2, 3))]
     app.policies = draw_table(POLICIES, app, f"policies/{seed}")
     return app

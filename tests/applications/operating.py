@@ -2,11 +2,17 @@
 
 import asyncio
 import itertools
+import time
 from collections import Counter
+from contextlib import suppress
 from random import Random
 from typing import Any
 
+from rawpulsar.connection import ConnectionClosed
+
 from .clients import Clients
+from .history import Sent
+from .model import KINDS, Producer
 
 
 class Operator:
@@ -48,6 +54,29 @@ class Operator:
         await asyncio.sleep(self.random.choice([0, 0.1]))
         self.clients.link.cut()
         self.clients.link.mend()
+
+    async def abandon(self) -> None:
+        """A producer dies within a chunked message. A killed driver rarely does, because chunks follow each other so closely."""
+        random, history = self.random, self.clients.history
+        producer = Producer(self.app, "dying", "", 0, "chunks", is_named=False, is_numbered=False, is_patient=False,
+                            is_transactional=False, is_exclusive=False)
+        sent = Sent(producer, len(history.sent), 0, random.choice(sorted(KINDS)), "", 0, b"never whole", unanswered=1)
+        history.sent[sent.id] = sent
+        topic = self.app.topic + f"-partition-{random.randrange(self._parts)}" * self.app.has("partitioned")
+        count = random.randint(2, 7)
+        stored = random.randrange(1, count)
+
+        def send() -> None:
+            with suppress(AssertionError, OSError, ConnectionClosed), self.clients.site.regions[0].connect(topic) as connection:
+                name = connection.producer(topic)["producer_name"]
+                for index in range(stored):
+                    connection.publish(bytes(100), producer_name=name, uuid=f"{name}-0", chunk_id=index, num_chunks_from_msg=count,
+                                       total_chunk_msg_size=100 * count, uncompressed_size=100 * count,
+                                       publish_time=int(time.time() * 1000),
+                                       properties=[{"key": key, "value": value} for key, value in sent.properties.items()])
+
+        history.note(producer.name, f"sends {stored} of the {count} chunks of {sent.id}")
+        await asyncio.to_thread(send)
 
     async def fail_over(self) -> None:
         """The clients' address leads to the other region from now on, as after a change in DNS."""

@@ -114,6 +114,8 @@ def retries(history: History, it: Subscription) -> Iterator[str]:
     for got in seen.dead_letters:
         if failures[unit(got.id)] < it.retries:
             yield f"{got.id} is a dead letter after {failures[unit(got.id)]} failures, with {it.retries} retries allowed"
+        elif (it.language, it.success, it.failure) == ("rust", "transaction", "") and not seen.failures[got.id]:
+            yield f"{got.id} is a dead letter, although only transactions of other messages have aborted"
     for got in seen.deliveries:
         if got.redeliveries and not failures[unit(got.id)]:
             yield f"{got.id} has the redelivery count {got.redeliveries} without a failure"

@@ -163,6 +163,15 @@ def test_a_batch_may_stay_only_after_a_reconnect_with_ignored_index_acknowledgme
     assert case.broken() == broken
 
 
+@pytest.mark.parametrize(("aborted", "broken"), [("p.0", []), ("p.1", ["retries"])])
+def test_an_abort_makes_no_dead_letter_of_another_message_in_its_batch(aborted, broken):
+    case = Case("Shared")
+    case.app.producers[0].packing, case.it.language, case.it.success, case.it.failure = "batches", "rust", "transaction", ""
+    case.seen.failures[aborted] = 2
+    case.seen.dead_letters.append(case.got[0])
+    assert case.broken() == broken
+
+
 def test_a_cursor_gives_the_unacknowledged_entries():
     entries = [Entry((ledger, number), "") for ledger in (7, 12) for number in range(4)]
     cursor = {"markDeletePosition": "7:0", "individuallyDeletedMessages": "[(7:1..7:2],(12:-1..12:1]]"}
