@@ -336,17 +336,19 @@ impl Transaction {
                 .await?;
             for ids in ids.chunks(MAX_IDS) {
                 let mut unsettled = None;
-                part.call(|consumer, now, call, wire| {
+                let answer = part.call(|consumer, now, call, wire| {
                     if let (AckType::Cumulative, [id]) = (kind, ids) {
                         unsettled = consumer.unsettled_before(self.id, id);
                     }
                     consumer.acknowledge_in_transaction(now, (self.id, kind), ids, call, wire);
-                })
-                .await?;
-                // Only one open transaction may acknowledge cumulatively, so the other has ended.
+                });
+                let answer = answer.await;
+                // Unless the other transaction has committed, Vela has refused the acknowledgment,
+                // while Pulsar accepts it once that transaction has ended.
                 if let Some(earlier) = unsettled {
                     check_committed(&part, earlier).await?;
                 }
+                answer?;
             }
         }
         Ok(())

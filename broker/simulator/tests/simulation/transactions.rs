@@ -1,6 +1,7 @@
 //! Transactions: a crash after every step of a commit, and what moves cursors or deletes entries meanwhile.
 
 mod copies;
+mod cumulative;
 mod memory;
 mod roles;
 mod runs;

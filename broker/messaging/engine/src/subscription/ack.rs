@@ -5,7 +5,7 @@ use vela_proto::ServerError;
 use super::content::stored_batch_size;
 use super::pending_acks::PendingAckRequeueReason;
 use super::selection::excerpts::FilteredBatchAckMapper;
-use super::{Subscription, TopicLogView, masked, memory, recall, selection};
+use super::{Subscription, TopicLogView, cumulative, masked, memory, recall, selection};
 use crate::context::EngineContext;
 use crate::error_code;
 use crate::keys::ConsumerKey;
@@ -110,7 +110,7 @@ impl Subscription {
             && !self.dispatcher.tracks_pending()
         {
             // A cumulative ACK with other than one id, or on a Shared subscription, is accepted and ignored.
-            done.refusal = self.ack_cumulative(cx, log, id);
+            done.refusal = self.ack_cumulative(cx, log, consumer, id);
             // As in Pulsar, it counts as one acknowledgment, however many messages it covers.
             let count = u64::from(done.refusal.is_none());
             self.consumers[consumer].acked.add(count, now.ms);
@@ -170,10 +170,14 @@ impl Subscription {
         &mut self,
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
+        consumer: ConsumerKey,
         id: &AckedId,
     ) -> Option<StaticServerError> {
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Some(BEYOND);
+        }
+        if let Err(refusal) = cumulative::admit(self, log.state, consumer, id, None) {
+            return Some(refusal);
         }
         let wide = self.is_too_wide(log, id).then_some(WIDE_SET);
         let id = if wide.is_some() || is_partial(self, cx, &id.ack_set) {
@@ -457,6 +461,7 @@ impl Subscription {
             }
             entry.epoch = epoch;
         }
+        self.consumers[consumer].cumulative.redelivery_requested();
         // A Failover standby has nothing to redeliver, and a pending change of the active consumer rewinds anyway.
         let served = self.dispatcher.is_served(consumer);
         if served {

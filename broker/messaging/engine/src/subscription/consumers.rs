@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 use super::chunks::{Chunk, UnfinishedChunkCount};
+use super::cumulative::CumulativeAcks;
 use super::permits::{ConsumerPermitBalance, Permits};
 use crate::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
 use crate::message::{DispatchedEntry, OpenConsumer, ProducerOrConsumerRef, StaticServerError};
@@ -44,6 +45,7 @@ pub(crate) struct Consumer {
     /// The consumer reads the compacted view of the topic.
     pub(crate) read_compacted: bool,
     pub(super) skips_lower_ids: bool,
+    pub(super) cumulative: CumulativeAcks,
     pub(crate) connected_ms: u64,
     /// The set of consumers with the same message selector that this consumer belongs to, if the
     /// subscription uses selectors.
@@ -110,6 +112,7 @@ impl Consumer {
             any_schema: open.any_schema,
             read_compacted: open.read_compacted,
             skips_lower_ids: open.skips_lower_ids,
+            cumulative: CumulativeAcks::default(),
             connected_ms: wall_ms,
             group: FilterKey::default(),
             picked: 0,

@@ -5,6 +5,7 @@ pub(crate) mod chunks;
 mod compacted;
 pub(crate) mod consumers;
 pub(crate) mod content;
+pub(crate) mod cumulative;
 mod cursor;
 mod deferred;
 pub(crate) mod delayed;

@@ -17,10 +17,10 @@ use vela_proto::ServerError;
 use super::ack::{MAX_WORDS, PendingAckRemovalResult, WIDE_SET};
 use super::memory::{LowMemoryAckAdmissionPolicy, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
-use super::{Subscription, TopicLogView};
+use super::{Subscription, TopicLogView, cumulative};
 use crate::authorization::shares::allows_role;
 use crate::context::EngineContext;
-use crate::keys::{SlabKey, SubscriptionKey};
+use crate::keys::{ConsumerKey, SlabKey, SubscriptionKey};
 use crate::message::{AckedId, StaticServerError, SubType, TransactionalAck};
 use crate::time::Now;
 
@@ -132,7 +132,7 @@ fn left_by_both(a: &[i64], b: &[i64]) -> Vec<i64> {
 /// all ids or none.
 pub(crate) fn reserve(
     sub: &mut Subscription,
-    key: SubscriptionKey,
+    (key, consumer): (SubscriptionKey, ConsumerKey),
     cx: &EngineContext,
     log: &mut TopicLogView<'_>,
     ack: &TransactionalAck,
@@ -155,7 +155,7 @@ pub(crate) fn reserve(
         // on Shared and Key_Shared subscriptions.
         return match ack.ids.as_slice() {
             [(id, _)] if !sub.dispatcher.tracks_pending() => {
-                reserve_through(sub, log, (txn, cursor), id)
+                reserve_through(sub, log, consumer, (txn, cursor), id)
             }
             _ => Ok(()),
         };
@@ -324,8 +324,9 @@ fn check(
 /// hold one on a subscription, and it can only move forward. Dispatch does not skip the covered
 /// entries.
 fn reserve_through(
-    sub: &Subscription,
+    sub: &mut Subscription,
     log: &mut TopicLogView<'_>,
+    consumer: ConsumerKey,
     (txn, cursor): (TxnId, CursorId),
     id: &AckedId,
 ) -> Result<(), StaticServerError> {
@@ -342,6 +343,8 @@ fn reserve_through(
     {
         return Err(ACKNOWLEDGED);
     }
+    // This comes before the conflicts, whose transactions abort and leave their messages due too.
+    cumulative::admit(sub, log.state, consumer, id, Some(txn))?;
     match log
         .state
         .transactions
@@ -436,7 +439,9 @@ pub(crate) fn give_back(
     if !sub.dispatcher.tracks_pending() {
         // Exclusive and Failover subscriptions preserve order, so all later entries are redelivered
         // too.
-        if !due.is_empty() {
+        if let Some((position, reservation)) = due.iter().max_by_key(|it| it.0) {
+            let (position, ack_set) = (*position, reservation.ack_set.clone());
+            cumulative::aborted(sub, state, &AckedId { position, ack_set });
             sub.rewind(sub.mark_delete(state));
         }
         return;

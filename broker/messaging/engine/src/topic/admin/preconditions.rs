@@ -8,7 +8,7 @@ use crate::commit::BROKEN;
 use crate::cost;
 use crate::keys::SubscriptionKey;
 use crate::subscription::selection::admission;
-use crate::subscription::{Subscription, properties, roles};
+use crate::subscription::{Subscription, cumulative, properties, roles};
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::lifetime::offload;
 use crate::topic::replication::{FOREIGN_ID, cursors, is_foreign};
@@ -75,6 +75,11 @@ pub(super) fn busy(sub: &Subscription) -> Option<AdminResponse> {
     sub.resetting.then(|| AdminResponse::Busy {
         subscription: sub.name.clone(),
     })
+}
+
+/// Returns the refusal for a reset whose replay a connected consumer would drop.
+pub(super) fn replay_refusal(topic: &Topic, key: SubscriptionKey) -> Option<AdminResponse> {
+    cumulative::reset_refusal(&topic.subs[key], &topic.state).map(AdminResponse::Conflict)
 }
 
 fn of_subscription(
@@ -149,9 +154,9 @@ fn of_existing(
             let text = positions.find_map(|at| skip_refusal(topic, key, at));
             text.map(AdminResponse::Conflict)
         }),
-        Skip(_) | SkipAll | ResetTo(_) | ResetToTime(_) | ExpireBefore(_) | ExpireTo(_) => {
-            busy(sub)
-        }
+        ResetTo(at) if at.position == Position::LATEST => busy(sub),
+        ResetTo(_) | ResetToTime(_) => busy(sub).or_else(|| replay_refusal(topic, key)),
+        Skip(_) | SkipAll | ExpireBefore(_) | ExpireTo(_) => busy(sub),
         Peek(_) | Analyze(_) | Scheduled { .. } | IsReplicated | Properties => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use vela_log::{LogEntryReadResult, Position};
 
-use super::preconditions::busy;
+use super::preconditions::{busy, replay_refusal};
 use super::{read, read_entry};
 use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget, SubscriptionRequest};
 use crate::keys::SubscriptionKey;
@@ -261,7 +261,10 @@ pub(crate) fn reset(
     let Some(&key) = topic.sub_names.get(name) else {
         return cx.engine.answer(responder, AdminResponse::NoSubscription);
     };
-    if let Some(refusal) = busy(&topic.subs[key]) {
+    // A consumer's first cumulative acknowledgment may have arrived during the search for `to`.
+    let replays = to < topic.subs[key].mark_delete(&topic.state);
+    let dropped = || replay_refusal(topic, key).filter(|_| replays);
+    if let Some(refusal) = busy(&topic.subs[key]).or_else(dropped) {
         return cx.engine.answer(responder, refusal);
     }
     topic.subs[key].resetting = true;

@@ -191,7 +191,8 @@ pub(crate) fn ack(
         return Some(refusal);
     }
     let (subs, mut log) = topic.subscriptions(cx.commits);
-    let refusal = reservations::reserve(&mut subs[key], key, cx.engine, &mut log, &ack).err();
+    let refusal =
+        reservations::reserve(&mut subs[key], (key, consumer), cx.engine, &mut log, &ack).err();
     let count = refusal.map_or(ack.ids.len() as u64, |_| 0);
     subs[key].consumers[consumer].acked.add(count, cx.now.ms);
     recharge(topic, &cx.engine.account);
