@@ -228,8 +228,9 @@ def acks(both):
         both.do("nack some", lambda s: [s.keep["c"].negative_acknowledge(s.keep["got"][i]) for i in (3, 8, 18)])
         both.do("nacked", lambda s: sorted(seen(m) for m in drain(s.keep["c"], 1500)))
         both.do("stats", lambda s: _numbers(s.rest("GET", both.path(topic) + "/stats")[1]), eventually=True)
-        both.do("redeliver", lambda s: (s.keep["c"].redeliver_unacknowledged_messages(), sorted(seen(m) for m in drain(s.keep["c"])))[1])
-        both.do("redeliver 2", lambda s: (s.keep["c"].redeliver_unacknowledged_messages(), sorted(seen(m) for m in drain(s.keep["c"])))[1])
+        # Only Pulsar counts a request to redeliver everything: documented.
+        for name in "redeliver", "redeliver 2":
+            both.do(name, lambda s: (s.keep["c"].redeliver_unacknowledged_messages(), sorted(seen(m, count=False) for m in drain(s.keep["c"])))[1])
         both.do("unload", lambda s: s.rest("PUT", both.path(topic) + "/unload"))
         both.do("after unload", lambda s: sorted(seen(m) for m in drain(s.keep["c"], 3000)))
         both.do("exclusive busy", lambda s: s.client.subscribe(topic, "s", consumer_type=T.Exclusive))

@@ -82,7 +82,7 @@ def random_clients(both):
                     for key in keys:
                         for m in drain(s.keep["c"][key], 500, first=(6000 if both.kill else 1500) if rounds == 1 else 500):
                             s.keep["got"][key][m.data()] = m
-                            found.append(seen(m, count=len(keys) == 1))
+                            found.append(seen(m, count=len(keys) == 1 and sub not in state.get("recalled", ())))
                     if len(found) == before:
                         break
                 return order(found, kind)
@@ -142,6 +142,8 @@ def random_clients(both):
         key = r.choice(sorted(state["consumers"]))
         # What is on its way to the client may come once or twice.
         read(state["consumers"][key][0])
+        # Only Pulsar counts a request to redeliver everything: documented.
+        state.setdefault("recalled", set()).add(state["consumers"][key][0])
         both.do(f"redeliver {key}", lambda s: s.keep["c"][key].redeliver_unacknowledged_messages())
         time.sleep(0.2)
         read(state["consumers"][key][0])

@@ -121,8 +121,7 @@ def test_a_poison_message_is_named_with_its_count_and_age(why, raw, topic):
     raw.publish(b"poison")
     raw.flow(100)
     for _ in range(12):
-        raw.messages(1)
-        raw.send("REDELIVER_UNACKNOWLEDGED_MESSAGES", consumer_id=1)
+        raw.send("REDELIVER_UNACKNOWLEDGED_MESSAGES", consumer_id=1, message_ids=[raw.expect("MESSAGE")["message_id"]])
     ledger, entry = raw.messages(1)[0].position
     sentence = why("--topic", topic, "--subscription", "sub")
     assert f"entry {ledger}:{entry}, published " in sentence and " ago, was redelivered 12 times" in sentence

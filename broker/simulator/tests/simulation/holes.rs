@@ -282,7 +282,7 @@ fn a_consumer_gives_its_messages_back_in_steps_and_in_order() {
         let (again, mut last) = (client.messages(&mut world), BTreeMap::new());
         for got in &again {
             assert!(last.insert((got.consumer, got.entry % 7), got.entry) < Some(got.entry));
-            assert_eq!(got.redelivery_count, u32::from(!closes && got.entry < 5000));
+            assert_eq!(got.redelivery_count, 0);
         }
         let mut again = entries(&again);
         again.sort_unstable();

@@ -584,7 +584,7 @@ impl Subscription {
                 .map(|it| it.take_earlier(id, consumer, &self.pending_acks));
             for at in earlier.into_iter().flatten().chain([id]) {
                 if let Some(held) = self.pending_acks.take(at, consumer) {
-                    recall::requeue(self, at, held, PendingAckRequeueReason::Requested);
+                    recall::reject(self, at, held);
                 }
             }
         }

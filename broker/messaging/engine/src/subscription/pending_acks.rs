@@ -67,7 +67,7 @@ pub(crate) struct PendingAckEntry {
 pub(super) enum PendingAckRequeueReason {
     /// The consumer has left.
     Left,
-    /// The consumer has requested redelivery, which raises the entries' redelivery counts.
+    /// The consumer has requested redelivery.
     Requested,
 }
 

@@ -20,7 +20,7 @@ use crate::keys::{ConsumerKey, TopicKey};
 use crate::time::Now;
 
 /// Starts requeuing all pending entries of a consumer. Completes immediately if there are only a
-/// few.
+/// few. No redelivery count rises, because the consumer may have only prefetched any of them.
 pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: PendingAckRequeueReason) {
     sub.pending_acks.recall(consumer, why);
     step(sub);
@@ -72,8 +72,15 @@ fn step(sub: &mut Subscription) {
     sub.memory.note(STRIDE);
 }
 
+/// Requeues an entry that its consumer has negatively acknowledged, and counts that failure.
+pub(super) fn reject(sub: &mut Subscription, position: Position, held: PendingAckEntry) {
+    sub.uncounted
+        .push(position, RedeliveryCause::Of(held.owner));
+    requeue(sub, position, held, PendingAckRequeueReason::Requested);
+}
+
 /// Queues an entry that was taken out of the pending acks.
-pub(super) fn requeue(
+fn requeue(
     sub: &mut Subscription,
     position: Position,
     held: PendingAckEntry,
@@ -82,8 +89,6 @@ pub(super) fn requeue(
     sub.dispatcher.released(held.owner, held.slot);
     sub.put_back(position, held.slot);
     if why == PendingAckRequeueReason::Requested {
-        sub.uncounted
-            .push(position, RedeliveryCause::Of(held.owner));
         let is_part =
             held.open < held.batch && sub.selection.as_ref().is_some_and(|it| it.divides());
         sub.losses

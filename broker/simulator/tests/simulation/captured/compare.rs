@@ -117,6 +117,18 @@ pub const DIFFERENCES: &[Difference] = &[
         },
     },
     Difference {
+        what: "a request to redeliver everything raises no redelivery count",
+        reason: "prefetched messages would become dead letters untried; the one recorded request concerns the rest of a batch",
+        take: |recorded, ours, _| {
+            let (Some(recorded), Some(ours)) = (&mut recorded.message, &ours.message) else {
+                return false;
+            };
+            let is_uncounted = ours.redelivery_count.is_none() && !ours.ack_set.is_empty();
+            let count = &mut recorded.redelivery_count;
+            count.take_if(|it| *it == 1 && is_uncounted).is_some()
+        },
+    },
+    Difference {
         what: "no PING to the holder of a subscription on the connection that asks for it",
         reason: "the PING finds out whether the holder is gone; what just came from its connection says that it is not",
         take: |recorded, ours, _| recorded.ping.is_some() && *ours == BaseCommand::default(),

@@ -346,7 +346,7 @@ async fn reject(cluster: Rc<SimulatedCluster>) -> u32 {
     consumer.say(&say::flow(1, 1));
     let incoming = consumer.next(cluster.servers.now() + MINUTE).await.ok();
     let message = incoming.and_then(|it| it.command.message).unwrap();
-    consumer.say(&say::redeliver(1, Vec::new(), None));
+    consumer.say(&say::redeliver(1, vec![message.message_id], None));
     cluster.servers.sleep(2000).await;
     message.redelivery_count.unwrap_or(0)
 }

@@ -67,7 +67,7 @@ fn many_counts_are_charged_leave_memory_with_their_topic_and_end_with_their_entr
     let (mut client, _) = attach(&mut world, &topic, SubType::Shared);
     assert_eq!(held(&world), 0);
     assert_eq!(reject(&mut world, &mut client, &ids), vec![1; 5000]);
-    assert_eq!(reject(&mut world, &mut client, &[]), vec![2; 5000]);
+    assert_eq!(reject(&mut world, &mut client, &ids), vec![2; 5000]);
     assert!((50_000..100_000).contains(&held(&world)));
 
     world.cut(client.peer);
@@ -108,5 +108,17 @@ fn no_count_rises_while_the_disk_is_short_of_room() {
     ] {
         set_space(&mut world, space);
         assert_eq!(reject(&mut world, &mut client, &ids), [count]);
+    }
+}
+
+#[test]
+fn a_request_to_redeliver_everything_counts_no_prefetched_message() {
+    for kind in [SubType::Shared, SubType::KeyShared] {
+        let (mut world, topic, _, ids) = backlog(3, plain);
+        let (mut client, _) = attach(&mut world, &topic, kind);
+        assert_eq!(reject(&mut world, &mut client, &ids[..1]), [1]);
+        assert_eq!(reject(&mut world, &mut client, &[]), [1, 0, 0]);
+        client.close_consumer(&mut world, 7);
+        assert_eq!(attach(&mut world, &topic, kind).1, [1, 0, 0]);
     }
 }

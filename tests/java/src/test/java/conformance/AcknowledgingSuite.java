@@ -139,8 +139,8 @@ class AcknowledgingSuite extends Scenario {
         want.remove("10");
         List<Message<byte[]>> again = receive(consumer, 14);
         assertEquals(want, new HashSet<>(texts(again)));
-        // Only shared subscriptions count.
-        assertEquals(type == SubscriptionType.Shared ? 1 : 0, again.get(0).getRedeliveryCount());
+        // Only Pulsar counts this request, and only on shared subscriptions.
+        assertEquals(type == SubscriptionType.Shared && !UnderTest.VELA ? 1 : 0, again.get(0).getRedeliveryCount());
     }
 
     @Test
