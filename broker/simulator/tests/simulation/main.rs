@@ -101,4 +101,5 @@ mod transactions;
 mod truncate;
 mod unclaimed;
 mod unreadable;
+mod uploads;
 mod watching;

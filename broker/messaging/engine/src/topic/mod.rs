@@ -22,6 +22,7 @@ pub(crate) mod replication;
 pub(crate) mod residence;
 pub(crate) mod segment;
 pub(crate) mod transactions;
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,7 +14,7 @@ use crate::topic::reads::{
     self, AdminReadRequest, BacklogAgeSearchState, BacklogScanState, DelayedEntryCountTask,
     SkipByIdRequest, TimeSearchPurpose,
 };
-use crate::topic::{Topic, TopicContext, replicated_subscriptions};
+use crate::topic::{Topic, TopicContext, replicated_subscriptions, uploads};
 
 /// Largest batch size for which a cursor can be reset to a position inside the batch; equal to the
 /// maximum number of bits in a client's ack set.
@@ -106,6 +106,7 @@ fn handle_existing(
         }
         SubscriptionRequest::Skip(count) => {
             let to = nth_unacked(topic, key, count).unwrap_or(topic.confirmed);
+            let to = uploads::stop_before(topic, to, cx.now.ms);
             cursor::consuming(topic, cx, key, |topic, cx| cursor::skip(topic, cx, key, to));
             if let Some(rest) = SkipByIdRequest::for_cut_messages(topic, cx, key, to) {
                 return read(topic, cx, responder, AdminReadRequest::Skip(rest));
@@ -118,8 +119,9 @@ fn handle_existing(
 }
 
 fn skip_all(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
+    let to = uploads::stop_before(topic, Position::LATEST, cx.now.ms);
     cursor::consuming(topic, cx, key, |topic, cx| {
-        cursor::advance(topic, cx, key, Position::LATEST)
+        cursor::advance(topic, cx, key, to)
     });
 }
 
@@ -166,10 +168,20 @@ fn expire_to(
         true => start.min(topic.state.ledgers.prev(at)),
         false => start.max(at.min(topic.confirmed)),
     };
+    let to = uploads::stop_before(topic, to, cx.now.ms);
     replicated_subscriptions::discarding(topic, cx, to);
     cursor::counting_expired(topic, cx, key, |topic, cx| {
         cursor::advance(topic, cx, key, to)
     });
+}
+
+/// The mark-delete position of a cursor that is created at `target`, or reset to it.
+fn start_of(topic: &Topic, target: CursorResetTarget, now_ms: u64) -> Position {
+    let start = cursor::start_of(topic, target);
+    match target.position {
+        Position::LATEST => uploads::stop_before(topic, start, now_ms),
+        _ => start,
+    }
 }
 
 fn create(
@@ -180,7 +192,7 @@ fn create(
     at: CursorResetTarget,
     properties: &[(String, String)],
 ) {
-    topic.create_durable(cx, &name, cursor::start_of(topic, at), properties);
+    topic.create_durable(cx, &name, start_of(topic, at, cx.now.ms), properties);
     match at.batch_index >= 0 {
         true => read(topic, cx, responder, AdminReadRequest::Reset(name, at)),
         false => topic.answer_after_commit(cx, responder, AdminResponse::Done),
@@ -243,6 +255,7 @@ pub(crate) fn expire(
     if let Some(refusal) = keys.iter().find_map(|key| busy(&topic.subs[*key])) {
         return cx.engine.answer(responder, refusal);
     }
+    let to = uploads::stop_before(topic, to, cx.now.ms);
     for key in keys {
         cursor::expire(topic, cx, key, to);
     }
@@ -284,7 +297,7 @@ pub(crate) fn locate(
 ) -> Option<Result<(Position, Vec<i64>), String>> {
     let (at, ledgers) = (target.position, &topic.state.ledgers);
     if target.batch_index < 0 || !ledgers.contains(at) || at > topic.confirmed {
-        return Some(Ok((cursor::start_of(topic, target), Vec::new())));
+        return Some(Ok((start_of(topic, target, cx.now.ms), Vec::new())));
     }
     let count = match topic.read(cx.commits, at) {
         LogEntryReadResult::Entry(data) => stored_messages(&data),

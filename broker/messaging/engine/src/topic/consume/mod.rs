@@ -276,8 +276,8 @@ impl Topic {
             }
             _ if open.earliest => Position::EARLIEST,
             // Start at the last readable position, so as not to begin in the middle of an open
-            // transaction.
-            _ => self.last_readable(),
+            // transaction or of a chunked message.
+            _ => super::uploads::stop_before(self, self.last_readable(), cx.now.ms),
         };
         if open.durable && self.is_persistent() {
             return self.create_durable(cx, &open.subscription, mark_delete, &open.properties);

@@ -66,6 +66,7 @@ pub(super) struct Producer {
     draining: Option<ProducerCloseReason>,
     /// Whether the last SEND was a chunk, and not the last of its message.
     is_within_message: bool,
+    pub(super) uploads: Vec<super::uploads::Upload>,
     /// The number of chunks that were stored while the producer was being closed.
     late_chunks: u8,
     /// Whether this replicator's producer has started or extended the last range of entries stored
@@ -449,6 +450,7 @@ impl Topic {
             failed: false,
             draining: None,
             is_within_message: false,
+            uploads: Vec::new(),
             late_chunks: 0,
             has_run: false,
             withheld: Vec::new(),

@@ -24,7 +24,7 @@ use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::policies::TopicLimits;
 use crate::topic::transactions::participant;
 use crate::topic::transactions::sends::{self, SendTxnMembership};
-use crate::topic::{Topic, TopicContext, non_persistent, replicated_subscriptions};
+use crate::topic::{Topic, TopicContext, non_persistent, replicated_subscriptions, uploads};
 
 /// The error of SENDs that follow one that could not be stored. On this error clients reconnect and resend in order.
 const AFTER_FAILED: StaticServerError = (
@@ -182,6 +182,9 @@ impl Topic {
                     cx.commits
                         .push_receipt(seq, self.key, producer, receipt, pool, cx.now.ms);
                     accepted.add(publish);
+                    if send.kind == SendPayloadKind::Chunk {
+                        uploads::note(self, producer, position, publish.frame.rest(), cx.now.ms);
+                    }
                 }
                 Ok(AcceptedSendOutcome::Before) => {
                     self.answer_duplicate(cx, producer, send);
