@@ -2,7 +2,9 @@ package conformance
 
 import (
 	"context"
+	"errors"
 	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -53,65 +55,35 @@ func within(transaction pulsar.Transaction, messages []*pulsar.ProducerMessage) 
 // This client names the transaction in the SEND command only, not in the metadata of the message.
 func TestTransactionsCommitAndAbortSends(t *testing.T) {
 	onlyVela(t, "Pulsar delivers the aborted messages of this client")
-	t.Parallel()
-	for name, option := range map[string]func(*pulsar.ProducerOptions){
-		"single": func(*pulsar.ProducerOptions) {}, "batched": batching(3),
-	} {
-		t.Run(name, func(t *testing.T) {
-			transactional(t, func(s *scenario) {
-				consumer, producer := s.consumer(), s.producer(option)
-				first, aborted, last := s.begin(), s.begin(), s.begin()
-				s.sendAll(producer, within(first, numbered(0, 5))...)
-				s.sendAll(producer, within(aborted, numbered(100, 105))...)
-				s.sendAll(producer, within(last, numbered(5, 10))...)
-				s.end(last.Commit)
-				s.end(aborted.Abort)
-				s.silent(consumer, "behind an open transaction")
-				s.end(first.Commit)
-				s.equal(texts(s.receiveN(consumer, 10)), numbers(0, 10), "messages")
-				s.silent(consumer, "after the committed messages")
-				s.equal(s.read(s.reader()), numbers(0, 10), "messages of a reader")
-			})
-		})
-	}
-}
-
-// A batching producer of this client never forgets its last transaction: its later plain batches still name it.
-func TestAPlainSendAfterATransactionIsDelivered(t *testing.T) {
-	onlyVela(t, "Pulsar takes such a batch for a part of the transaction")
 	transactional(t, func(s *scenario) {
-		consumer, producer := s.consumer(), s.producer(batching(3))
-		committed := s.begin()
-		s.sendAll(producer, within(committed, numbered(0, 2))...)
-		s.end(committed.Commit)
-		s.sendAll(producer, numbered(2, 6)...)
-		s.equal(texts(s.receiveN(consumer, 6)), numbers(0, 6), "messages after a commit")
-		aborted := s.begin()
-		s.sendAll(producer, within(aborted, numbered(100, 102))...)
+		consumer, producer := s.consumer(), s.producer()
+		first, aborted, last := s.begin(), s.begin(), s.begin()
+		s.sendAll(producer, within(first, numbered(0, 5))...)
+		s.sendAll(producer, within(aborted, numbered(100, 105))...)
+		s.sendAll(producer, within(last, numbered(5, 10))...)
+		s.end(last.Commit)
 		s.end(aborted.Abort)
-		s.sendAll(producer, numbered(6, 10)...)
-		s.equal(texts(s.receiveN(consumer, 4)), numbers(6, 10), "messages after an abort")
-		s.silent(consumer, "after the plain messages")
+		s.silent(consumer, "behind an open transaction")
+		s.end(first.Commit)
+		s.sendAll(producer, numbered(10, 12)...)
+		s.equal(texts(s.receiveN(consumer, 12)), numbers(0, 12), "messages")
+		s.silent(consumer, "after the committed messages")
+		s.equal(s.read(s.reader()), numbers(0, 12), "messages of a reader")
 	})
 }
 
-func TestAPlainSendAfterATransactionAndARestartIsDelivered(t *testing.T) {
-	if external {
-		t.Skip("needs a broker that may be killed")
-	}
-	run(t, func(s *scenario) {
-		port, err := freePort()
-		s.must(err, "port")
-		broker := s.own(port, 0)
-		s.client = s.newClient(withTransactions)
-		s.consumer().Close()
-		producer, committed := s.producer(batching(3)), s.begin()
-		s.sendAll(producer, within(committed, numbered(0, 2))...)
-		s.end(committed.Commit)
-		broker.kill()
-		s.must(broker.start(), "start on the same data")
-		s.sendAll(producer, numbered(2, 4)...)
-		s.equal(texts(s.receiveN(s.consumer(), 4)), numbers(0, 4), "messages")
+// A batch of this client mixes the messages of any transactions with ordinary ones, and names only one transaction.
+func TestABatchInATransactionIsRefused(t *testing.T) {
+	onlyVela(t, "Pulsar accepts it")
+	transactional(t, func(s *scenario) {
+		consumer, producer := s.consumer(), s.producer(batching(3))
+		ctx, cancel := context.WithTimeout(context.Background(), s.patience)
+		defer cancel()
+		_, err := producer.Send(ctx, within(s.begin(), numbered(100, 101))[0])
+		s.equal(errors.Is(err, pulsar.ErrProducerFenced), true, "fenced")
+		s.equal(strings.Contains(err.Error(), "DisableBatching"), true, "the remedy in %v", err)
+		s.sendAll(s.producer(batching(3)), numbered(0, 3)...)
+		s.equal(texts(s.receiveN(consumer, 3)), numbers(0, 3), "messages")
 	})
 }
 

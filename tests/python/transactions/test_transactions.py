@@ -13,7 +13,7 @@ from helpers.secured import TOPIC, secured_broker
 from helpers.transaction_topics import delivered, furnish
 from numbered import connected
 from publishing import admin
-from rawpulsar.frames import batch_payload, command_frame, entry_bytes, send_frame
+from rawpulsar.frames import command_frame, entry_bytes, send_frame
 from transacting import COORDINATORS, HOUR_MS, Transaction, begin, sending
 
 pytestmark = pytest.mark.vela_only
@@ -180,17 +180,6 @@ class TestLateAndRepeated:
         assert delivered(broker, topic, 2) == [b"before", b"behind"]
         assert [transaction.send(b"late"), transaction.ack(position)] == [NOT_ALLOWED] * 2
         assert [transaction.add(topic), transaction.commit(), transaction.abort()] == [NOT_FOUND, NOT_FOUND, None]
-
-    def test_the_go_clients_stale_id_makes_a_plain_message(self, broker, raw, topic):
-        """It has no id in the metadata, and goes on naming the last transaction of its producer in the command of each batch."""
-        furnish(raw, topic)
-        transaction = sending(raw, topic)
-        for payload in (b"aborted", b"plain"):
-            batch = entry_bytes(batch_payload([payload]), num_messages_in_batch=1)
-            raw.write(send_frame(batch, producer_id=1, sequence_id=0, num_messages=1, **transaction.id))
-            raw.expect("SEND_RECEIPT")
-            assert transaction.abort() is None
-        assert delivered(broker, topic, 1) == [batch_payload([b"plain"])]
 
 
 class TestBadInput:

@@ -24,6 +24,13 @@ pub(crate) const NO_CONSUMER: ServerError = ServerError::ConsumerNotFound;
 pub(crate) const FAILED_CALL: ServerError = ServerError::MetadataError;
 /// A replicator is refused, for whatever cause. After any other code it may give up its entry.
 pub(crate) const OF_REPLICATOR: ServerError = ServerError::PersistenceError;
+/// The refusal of a Go batch that names a transaction. The reopening of its producer gets it too,
+/// because after this code the client fails its pending sends instead of resending them.
+pub(crate) const BATCH_IN_TRANSACTION: (ServerError, &str) = (
+    ServerError::ProducerFenced,
+    "a batch of the Go client does not say which of its messages belong to a transaction: \
+     set DisableBatching on producers that send in transactions",
+);
 
 /// Returns whether a client reopens its producer after a SEND_ERROR, and resends from that message on.
 pub(crate) fn causes_resend(error: ServerError) -> bool {

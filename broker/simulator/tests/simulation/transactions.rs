@@ -247,44 +247,8 @@ fn aborted_entries_cost_no_permits_and_leave_with_their_ledgers() {
     assert!(site::describe(|it| world.ask(&output, it)).ranges <= 1);
 }
 
-#[test]
-fn after_an_abort_only_its_time_tells_a_plain_batch_of_the_go_client_from_a_late_one() {
-    for (skew_ms, times_out) in [(0, false), (-9000, false), (9000, false), (-9000, true)] {
-        let mut scene = Scene::new();
-        let send = |scene: &mut Scene, age_ms: i64, text: &str| {
-            let (txnid_most_bits, txnid_least_bits) = (Some(scene.txn.0), Some(scene.txn.1));
-            let command = CommandSend {
-                producer_id: 2,
-                txnid_most_bits,
-                txnid_least_bits,
-                ..Default::default()
-            };
-            let publish_time = scene.world.now.wall_ms.strict_add_signed(skew_ms - age_ms);
-            let metadata = MessageMetadata {
-                publish_time,
-                num_messages_in_batch: Some(1),
-                ..Default::default()
-            };
-            let frame = say::send_frame(command, &metadata, text.as_bytes());
-            scene.world.feed(scene.client.peer, &frame);
-            txn::error(&scene.client.next(&mut scene.world).command)
-        };
-        assert_eq!(send(&mut scene, 10, "aborted"), None);
-        scene
-            .world
-            .pass(if times_out { TIMEOUT_MS } else { 1000 }, 1000);
-        assert_eq!(scene.end(false), None);
-        assert_eq!(
-            send(&mut scene, 100, "late"),
-            Some(ServerError::NotAllowedError)
-        );
-        assert_eq!(send(&mut scene, 0, "plain"), None);
-        assert_eq!(scene.all_left(), ["in", "plain", ""]);
-    }
-}
-
 /// Sends as the Go client does in the scene's transaction, without waiting.
-fn send_as_go(scene: &mut Scene, go: &ScriptedClient, age_ms: u64, is_batch: bool, text: &str) {
+fn send_as_go(scene: &mut Scene, go: &ScriptedClient, is_batch: bool, text: &str) {
     let command = CommandSend {
         producer_id: 1,
         txnid_most_bits: Some(scene.txn.0),
@@ -292,7 +256,7 @@ fn send_as_go(scene: &mut Scene, go: &ScriptedClient, age_ms: u64, is_batch: boo
         ..Default::default()
     };
     let metadata = MessageMetadata {
-        publish_time: scene.world.now.wall_ms - age_ms,
+        publish_time: scene.world.now.wall_ms,
         num_messages_in_batch: is_batch.then_some(1),
         ..Default::default()
     };
@@ -312,14 +276,35 @@ fn a_go_producer_gets_past_the_sends_of_a_transaction_that_timed_out_during_an_o
     scene.world.pass(TIMEOUT_MS + 5000, 1000);
     scene.world.restart();
     let mut go = go_producer(&mut scene);
-    for (age_ms, is_batch, text) in [(9000, true, "late"), (0, false, "late"), (0, true, "plain")] {
-        send_as_go(&mut scene, &go, age_ms, is_batch, text);
-        go.receipt(&mut scene.world);
-    }
-    scene.txn.1 += 1000;
-    send_as_go(&mut scene, &go, 0, false, "forgotten");
+    send_as_go(&mut scene, &go, false, "late");
     go.receipt(&mut scene.world);
-    assert_eq!(scene.all_left(), ["in", "plain", ""]);
+    scene.txn.1 += 1000;
+    send_as_go(&mut scene, &go, false, "forgotten");
+    go.receipt(&mut scene.world);
+    assert_eq!(scene.all_left(), ABORTED);
+}
+
+#[test]
+fn a_go_batch_that_names_a_transaction_fences_its_producer_and_aborts_the_transaction() {
+    for is_committed in [false, true] {
+        let mut scene = Scene::new();
+        if is_committed {
+            assert_eq!(scene.end(true), None);
+        }
+        let mut go = go_producer(&mut scene);
+        send_as_go(&mut scene, &go, true, "mixed");
+        let kinds = go.settled_kinds(&mut scene.world);
+        assert_eq!(kinds, [Type::Error, Type::CloseProducer]);
+        go.inbox.clear();
+        let reopen = say::producer(&scene.outputs[0], 1, 77, None);
+        go.say(&mut scene.world, &reopen);
+        let text = go.expect_error(&mut scene.world, 77, ServerError::ProducerFenced);
+        assert!(text.contains("DisableBatching"), "{text}");
+        go.producer(&mut scene.world, &scene.outputs[0], 2);
+        assert_eq!(scene.end(true).is_none(), is_committed);
+        let left = if is_committed { COMMITTED } else { ABORTED };
+        assert_eq!(scene.all_left(), left);
+    }
 }
 
 #[test]
@@ -328,7 +313,7 @@ fn nothing_is_stored_behind_a_refusal_that_closes_the_producer() {
     scene.outputs[0] = "persistent://public/default/not-added".into();
     let (mut go, topic) = (go_producer(&mut scene), scene.outputs[0].clone());
     assert!(scene.left(&topic).is_empty());
-    send_as_go(&mut scene, &go, 0, false, "refused");
+    send_as_go(&mut scene, &go, false, "refused");
     go.send(&mut scene.world, 1, 1, "behind");
     assert_eq!(
         go.settled_kinds(&mut scene.world),

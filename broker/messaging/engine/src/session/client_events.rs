@@ -235,6 +235,7 @@ impl Session {
             incarnation: client.incarnation,
             until: now.ms + seconds * 1000,
             open_again: false,
+            is_fenced: false,
         };
         self.closed_by_broker.insert(client.id, closed);
         // While PRODUCER is unanswered, its response reports the close. To the client, an earlier
@@ -282,6 +283,9 @@ impl Session {
         // This ERROR answers no request. It puts the cause into the client's log.
         self.conn.send_error(cx, reply::NO_REQUEST, error, message);
         self.closed_by_broker(cx, client, now);
+        if let Some(closed) = self.closed_by_broker.get_mut(&client.id) {
+            closed.is_fenced = (error, message) == error_code::BATCH_IN_TRANSACTION;
+        }
         let request_id = None;
         cx.post_to_topic(route, TopicCommand::CloseProducer { client, request_id });
     }
@@ -367,6 +371,7 @@ mod tests {
             incarnation: 1,
             until,
             open_again: false,
+            is_fenced: false,
         };
         let mut all = (0..16).map(|id| (id, closed(100 - id))).collect();
         assert_eq!(forget_oldest(&mut all), 87);

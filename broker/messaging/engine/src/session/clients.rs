@@ -166,6 +166,11 @@ impl Session {
         producer: proto::CommandProducer,
         now: Now,
     ) -> Result<OpenProducer, ClientRequestRejection> {
+        let closed = self.closed_by_broker.get(&producer.producer_id);
+        if closed.is_some_and(|it| it.is_fenced) {
+            let (error, text) = error_code::BATCH_IN_TRANSACTION;
+            return Err((error, format!("Topic {}: {text}", producer.topic)));
+        }
         let (topic, create) = self.check_topic(cx, &producer.topic)?;
         self.check_clients(cx)?;
         check_producer(&producer)?;

@@ -132,6 +132,8 @@ struct BrokerClosedProducer {
     until: u64,
     /// Whether the client has reopened the producer id, so that SENDs belong to the new producer.
     open_again: bool,
+    /// Whether the producer has sent a Go batch in a transaction, so that it may not be reopened.
+    is_fenced: bool,
 }
 
 impl ProducerOrConsumerSlot {

@@ -81,7 +81,6 @@ pub(super) struct Producer {
     /// A cached copy of the producer's [highest non-delayed sequence id](overtaking).
     floor: Option<i64>,
     seen: seen_ids::SeenSequenceIds,
-    pub(super) transaction: Option<Box<super::transactions::sends::ProducerLastTxnRecord>>,
     /// The PRODUCER command that opened this producer.
     pub(super) open: Box<OpenProducer>,
 }
@@ -454,7 +453,6 @@ impl Topic {
             late_chunks: 0,
             has_run: false,
             withheld: Vec::new(),
-            transaction: None,
             sequence,
             floor: own.and_then(|id| overtaking::floor(&self.state, id)),
             open,

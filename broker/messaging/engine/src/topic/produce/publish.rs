@@ -349,7 +349,6 @@ impl Topic {
             None => None,
             Some(named) => match sends::classify(self, cx, key, named, sent)? {
                 SendTxnMembership::Open(txn) => Some(txn),
-                SendTxnMembership::None => None,
                 SendTxnMembership::Aborted => return Ok(AcceptedSendOutcome::Before),
             },
         };

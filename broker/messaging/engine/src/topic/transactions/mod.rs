@@ -34,7 +34,7 @@ pub(crate) struct InMemoryTopicTxnState {
     pub(crate) counts: TransactionCounts,
     /// The transactions that were open at the last check; `None` if no check is planned.
     seen: Option<BTreeSet<TxnId>>,
-    /// The transactions that the topic is having aborted for lack of a permission. A retry is
+    /// The transactions that the topic is having aborted, as for lack of a permission. A retry is
     /// planned while there are any.
     revoked: BTreeSet<TxnId>,
     /// The counts of transactions that the topic has coordinated.

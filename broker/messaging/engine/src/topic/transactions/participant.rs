@@ -8,7 +8,7 @@ use vela_log::transactions::{TxnDecision, TxnId, TxnParticipantState, TxnStateCh
 use vela_log::{CursorId, Feature};
 use vela_proto::ServerError;
 
-use super::{ask, change, live, payer, recharge, report, revocation, sends, shares, stored};
+use super::{ask, change, live, payer, recharge, report, revocation, shares, stored};
 use crate::admin::AdminResponse;
 use crate::admin::transactions::{
     TopicOpenTxnInfo, TopicTransactionStats, TransactionRequest, TransactionResponse,
@@ -240,7 +240,6 @@ pub(super) fn finish(
         topic.update_unacked_state(cx, *key);
         terminate::announce_end(topic, cx, *key);
     }
-    sends::note_end(topic, cx, txn, decision);
     report::finished(topic, txn, decision, held.iter().map(|(key, _)| *key));
     let counts = &mut live(topic).counts;
     *match decision {

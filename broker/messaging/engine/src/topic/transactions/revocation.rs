@@ -74,9 +74,10 @@ fn denial(
         .err()
 }
 
-fn abort(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, reason: &str) {
+/// Has the coordinator abort a transaction that is open on this topic.
+pub(super) fn abort(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, reason: &str) {
     if live(topic).revoked.insert(txn) {
-        tracing::info!(%txn, ?reason, "permission revoked: an open transaction is aborted");
+        tracing::info!(%txn, ?reason, "an open transaction is aborted");
         ask_to_abort(topic, cx, txn);
         if live(topic).revoked.len() == 1 {
             plan_retry(topic, cx);
