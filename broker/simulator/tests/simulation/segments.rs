@@ -216,6 +216,8 @@ fn a_group_gets_the_children_when_its_last_ack_is_committed_and_the_parent_again
     world.elapse(2000);
     assert_eq!(assigned(&mut world, &mut member), [1, 2]);
 
+    world.cut(consumer.peer);
+    world.run_until_idle();
     let (name, request) = ("s".to_owned(), SubscriptionRequest::ResetToTime(0));
     world.expect_done(PARENT, TopicRequest::Subscription { name, request });
     assert_eq!(assigned(&mut world, &mut member), [0]);
