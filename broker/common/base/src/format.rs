@@ -45,11 +45,13 @@ pub enum Feature {
     SegmentHeritage,
     /// The metadata keys of packages, and the topics that store their files.
     Packages,
+    /// Typed attributes of topics, producers and subscriptions, in place of named byte strings.
+    Attributes,
 }
 
 impl Feature {
     /// Returns the first format that supports this feature. A format never gains further features
-    /// once it is on the main branch.
+    /// once it is released.
     pub const fn format(self) -> Format {
         Format(match self {
             // Only clusters run in formats below `Format::OLDEST_KEPT`, so these are the format
@@ -62,6 +64,7 @@ impl Feature {
             Self::ScalableTopics => 9,
             Self::FormatCopies => 10,
             Self::SchemaKeys | Self::RegionState | Self::SegmentHeritage | Self::Packages => 11,
+            Self::Attributes => 12,
         })
     }
 }
@@ -76,7 +79,7 @@ impl Format {
     /// [`Self::NEWEST`] automatically.
     pub const OLDEST_KEPT: Self = Self(9);
     /// The format of new installations, and the newest format that this release reads.
-    pub const NEWEST: Self = Self(11);
+    pub const NEWEST: Self = Self(12);
 
     /// Returns whether data in this format may use `feature`.
     #[inline]
@@ -236,8 +239,8 @@ mod tests {
 
     #[test]
     fn only_a_format_that_cannot_be_kept_is_raised_and_then_to_the_newest() {
-        let continued = (1..=11).map(|it| Format::of_directory(it).number());
-        let expected = [11, 11, 11, 11, 11, 11, 11, 11, 9, 10, 11];
+        let continued = (1..=12).map(|it| Format::of_directory(it).number());
+        let expected = [12, 12, 12, 12, 12, 12, 12, 12, 9, 10, 11, 12];
         assert_eq!(Vec::from_iter(continued), expected);
     }
 

@@ -3,8 +3,12 @@
 
 mod encoder;
 
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+
 pub use self::encoder::CheckpointEncoder;
 pub(crate) use self::encoder::encode_unnamed;
+use super::attributes::{Attribute, keyed};
 use super::fields::BinaryFieldReader;
 use super::idle::TopicIds;
 use super::ledgers::TopicLedgerList;
@@ -17,7 +21,9 @@ use super::{
 };
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
-pub(crate) const VERSION: u32 = 8;
+pub(crate) const VERSION: u32 = 9;
+/// The last checkpoint version that stores attributes as named byte strings.
+pub(crate) const VERSION_8: u32 = 8;
 /// Checkpoint version without redelivery counts.
 pub(crate) const VERSION_7: u32 = 7;
 /// The last checkpoint version that has neither separate files for idle topic states nor
@@ -151,10 +157,12 @@ pub(crate) fn decode_unnamed(
     if r.u8()? != 0 {
         topic.terminated = Some(r.position()?);
     }
-    for _ in 0..r.count(8)? {
-        topic
-            .properties
-            .insert(r.text()?.to_owned(), r.blob()?.to_owned());
+    let (mut attributes, mut named) = (Vec::new(), Vec::new());
+    for _ in 0..r.count(3)? {
+        match version > VERSION_8 {
+            true => attributes.push(Attribute::take(r)?),
+            false => named.push((r.text()?, r.blob()?)),
+        }
     }
     topic.ledgers = TopicLedgerList::decode(r, version)?;
     topic.next_cursor = r.u32()?;
@@ -184,6 +192,13 @@ pub(crate) fn decode_unnamed(
     if version > VERSION_5 {
         topic.transactions = TopicTxnState::decode(r)?;
     }
+    let cursors = topic.cursors.iter().map(|(id, it)| (it.name.as_str(), *id));
+    let cursors = LazyCell::new(|| BTreeMap::from_iter(cursors));
+    for (key, value) in named {
+        attributes.extend(keyed::decode(key, value, |it| cursors.get(it).copied())?);
+    }
+    drop(cursors);
+    attributes.into_iter().for_each(|it| topic.set(it));
     Ok(topic)
 }
 
@@ -223,8 +238,8 @@ mod tests {
         assert_eq!(decode(&bytes), Ok((7, empty)));
         assert_eq!(decode(&[]), Err(RecordDecodeError::Short));
         let mut newer = bytes.clone();
-        newer[4] = 9;
-        assert_eq!(decode(&newer), Err(RecordDecodeError::Version(9)));
+        newer[4] = 10;
+        assert_eq!(decode(&newer), Err(RecordDecodeError::Version(10)));
         // A topic id that the shard never assigned, or a duplicate id, must be rejected.
         let topic = TopicState::new(3, "t", 0);
         for bytes in [

@@ -77,7 +77,7 @@ impl<'a> BinaryFieldReader<'a> {
         Self { rest: bytes }
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], RecordDecodeError> {
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], RecordDecodeError> {
         let (head, rest) = self
             .rest
             .split_first_chunk::<N>()

@@ -19,6 +19,7 @@
 #[cfg(test)]
 extern crate self as vela_log;
 
+pub mod attributes;
 pub mod block;
 pub mod cache;
 pub mod catalog;

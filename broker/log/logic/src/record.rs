@@ -2,7 +2,7 @@
 //!
 //! A record is a kind byte followed by fixed little-endian fields; strings and lists have a 32-bit
 //! length prefix. An unknown kind is [`RecordDecodeError`], so an older broker rejects a newer log instead
-//! of misreading it. The payload of an entry (or the value of a property) is the last field and has
+//! of misreading it. The payload of an entry (or the value of an attribute) is the last field and has
 //! no length, because the enclosing frame gives its end. A record is therefore written as a small
 //! header plus a payload that is copied only once.
 
@@ -222,13 +222,20 @@ pub enum LogRecord<'a> {
         /// An encoded [`TxnStateChange`](crate::transactions::TxnStateChange).
         change: &'a [u8],
     },
-    /// Sets a property (a small named value) of the topic. An empty value removes the property.
-    TopicProperty {
-        /// The id of the topic that owns the property.
+    /// An attribute of the topic, of a producer or of a subscription has changed.
+    Attribute {
+        /// The id of the affected topic.
         topic: TopicId,
-        /// The property's name.
+        /// An encoded [`Attribute`](crate::attributes::Attribute).
+        change: &'a [u8],
+    },
+    /// The same in formats up to 11.
+    TopicProperty {
+        /// The id of the affected topic.
+        topic: TopicId,
+        /// The attribute's name.
         key: &'a str,
-        /// The property's value.
+        /// The attribute's value; empty if it is removed.
         value: &'a [u8],
     },
 }
@@ -240,6 +247,7 @@ impl LogRecord<'_> {
         match self {
             Self::Catalogs { .. } | Self::TopicLoaded { .. } => Some(Feature::Catalogs),
             Self::Redelivered { .. } => Some(Feature::RedeliveryCounts),
+            Self::Attribute { .. } => Some(Feature::Attributes),
             Self::TopicCreated { .. }
             | Self::TopicDeleted { .. }
             | Self::LedgerOpened { .. }
@@ -356,6 +364,14 @@ pub enum RecordDecodeError {
         /// The checksum computed from the data.
         computed: u32,
     },
+    /// An attribute's number or name is unknown.
+    #[error(
+        "an attribute of a topic is unknown to this version: it was written by a newer version, or is damaged"
+    )]
+    UnknownAttribute,
+    /// An attribute's value does not have the form of its type.
+    #[error("the value of an attribute of a topic cannot be read")]
+    UnreadableAttribute,
     /// Fields contradict each other.
     #[error("inconsistent: {0}")]
     Inconsistent(&'static str),
@@ -398,6 +414,7 @@ impl<'a> LogRecord<'a> {
             | Self::TopicLoaded { topic, .. }
             | Self::Terminated { topic, .. }
             | Self::Transaction { topic, .. }
+            | Self::Attribute { topic, .. }
             | Self::TopicProperty { topic, .. } => topic,
             Self::Catalogs { .. } | Self::Tables { .. } => 0,
         }

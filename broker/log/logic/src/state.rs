@@ -19,17 +19,11 @@ use super::sorted::{SortedTableList, SortedTablesChange};
 use super::transactions::{self, TopicTxnState};
 use super::{
     AlreadyMarkDeletedError, CursorAckOutcome, CursorAckState, DedupProducerId, LedgerTrimStats,
-    Position, TopicDedupState, TopicLedgerList,
+    Position, ProducerDedupState, TopicDedupState, TopicLedgerList,
 };
-use crate::replicators::{UNSETTLED_PROPERTY, position_property};
+use crate::attributes::{Attribute, Attributes, keyed};
+use crate::checkpoint;
 use vela_base::invariant::invariant;
-
-/// The topic property that marks a topic in which `vela repair` has replaced lost entries.
-pub const REPAIRED: &str = "repaired";
-/// The key prefix of the topic properties that record where a subscription with many delayed
-/// entries resumes when a consumer reconnects. They depend on the acknowledgments and entries, so a
-/// repair deletes them.
-pub const BOOKMARKS: &str = "bookmark/";
 
 /// The error for a record that is inconsistent with the preceding state. The log is damaged, or was
 /// written by more than one owner.
@@ -145,8 +139,8 @@ pub struct TopicState {
     pub next_cursor: CursorId,
     /// The last position, once the topic is terminated.
     pub terminated: Option<Position>,
-    /// The topic's properties, which are small named values.
-    pub properties: BTreeMap<String, Vec<u8>>,
+    /// The attributes of the topic, of its producers and of its subscriptions.
+    pub attributes: Attributes,
     /// The deduplication state.
     pub sequences: TopicDedupState,
     /// The index that the next message gets in its broker entry metadata.
@@ -172,7 +166,7 @@ impl TopicState {
             cursors: BTreeMap::new(),
             next_cursor: 0,
             terminated: None,
-            properties: BTreeMap::new(),
+            attributes: Attributes::default(),
             sequences: TopicDedupState::default(),
             next_index: 0,
             transactions: None,
@@ -184,9 +178,13 @@ impl TopicState {
     /// storage format has been upgraded.
     pub(crate) fn packed_version(&self) -> u32 {
         let has_counts = |it: &CursorState| !it.acks.redeliveries().is_empty();
-        match self.cursors.values().any(|it| has_counts(it)) {
-            true => crate::checkpoint::VERSION,
-            false => crate::checkpoint::VERSION_7,
+        let is_keyed = |it| keyed::encode(it, self).is_some();
+        if !self.attributes.contents().iter().all(is_keyed) {
+            checkpoint::VERSION
+        } else if self.cursors.values().any(|it| has_counts(it)) {
+            checkpoint::VERSION_8
+        } else {
+            checkpoint::VERSION_7
         }
     }
 
@@ -267,8 +265,15 @@ impl TopicState {
         Ok(())
     }
 
-    /// Removes a cursor ([`LogRecord::CursorDeleted`]).
+    /// Stops tracking a producer ([`LogRecord::SequenceClosed`]), and deletes its attributes.
+    pub fn close_producer(&mut self, producer: DedupProducerId) -> Option<ProducerDedupState> {
+        self.attributes.remove_producer(producer);
+        self.sequences.close(producer)
+    }
+
+    /// Removes a cursor and its attributes ([`LogRecord::CursorDeleted`]).
     pub fn delete_cursor(&mut self, cursor: CursorId) -> Option<CursorState> {
+        self.attributes.remove_subscription(cursor);
         self.transactions
             .iter_mut()
             .for_each(|it| it.participant.forget_cursor(cursor));
@@ -361,15 +366,24 @@ impl TopicState {
         self.transactions.as_ref()?.participant.aborted(at)
     }
 
-    /// Sets a topic property ([`LogRecord::TopicProperty`]). An empty value removes the property.
-    pub fn set_property(&mut self, key: &str, value: &[u8]) {
-        if value.is_empty() {
-            self.properties.remove(key);
-        } else if let Some(stored) = self.properties.get_mut(key) {
-            stored.clear();
-            stored.extend_from_slice(value);
-        } else {
-            self.properties.insert(key.to_owned(), value.to_owned());
+    /// Returns whether [`Self::set`] would change anything: the value is new, and its owner has not
+    /// been deleted. A subscription may get attributes before its cursor is created, so that no
+    /// crash leaves the cursor without them.
+    pub fn is_changed_by(&self, attribute: &Attribute) -> bool {
+        let has_owner = match attribute {
+            Attribute::Topic(_) => true,
+            Attribute::Producer(id, _) => self.sequences.name(*id).is_some(),
+            Attribute::Subscription(id, _) => {
+                *id >= self.next_cursor || self.cursors.contains_key(id)
+            }
+        };
+        has_owner && !self.attributes.holds(attribute)
+    }
+
+    /// Changes an attribute ([`LogRecord::Attribute`]).
+    pub fn set(&mut self, attribute: Attribute) {
+        if self.is_changed_by(&attribute) {
+            self.attributes.set(attribute);
         }
     }
 
@@ -380,7 +394,7 @@ impl TopicState {
         self.cursors
             .values()
             .map(|cursor| cursor.acks.mark_delete())
-            .chain(position_property(self, UNSETTLED_PROPERTY))
+            .chain(self.attributes.topic().unsettled)
             .min()
             .unwrap_or(Position::LATEST)
     }
@@ -430,7 +444,7 @@ impl TopicState {
             } => self.begin_source_ledger(*producer, *ledger)?,
             LogRecord::SequenceClosed { producer, .. } => {
                 self.sequences.given(self.id, *producer)?;
-                self.sequences.close(*producer);
+                self.close_producer(*producer);
             }
             LogRecord::CursorCreated { .. }
             | LogRecord::CursorDeleted { .. }
@@ -441,7 +455,13 @@ impl TopicState {
             LogRecord::Trimmed { through_ledger, .. } => _ = self.trim(*through_ledger),
             LogRecord::EntriesTrimmed { through, .. } => self.trim_entries(*through),
             LogRecord::Terminated { at, .. } => self.terminated = Some(*at),
-            LogRecord::TopicProperty { key, value, .. } => self.set_property(key, value),
+            LogRecord::Attribute { change, .. } => self.set(Attribute::decode(change)?),
+            LogRecord::TopicProperty { key, value, .. } => {
+                let find = |name: &str| Some(*self.cursors.iter().find(|it| it.1.name == name)?.0);
+                if let Some(attribute) = keyed::decode(key, value, find)? {
+                    self.set(attribute);
+                }
+            }
             LogRecord::Transaction { .. } => {
                 self.change_transactions(&transactions::TxnStateChange::decode(data)?)
             }

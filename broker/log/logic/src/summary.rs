@@ -102,7 +102,7 @@ impl IdleTopicSummary {
             cursors: _,
             next_cursor: _,
             terminated: _,
-            properties: _,
+            attributes: _,
             sequences: _,
             next_index: _,
         } = state;
@@ -119,7 +119,7 @@ impl IdleTopicSummary {
             cursors,
             terminated,
             sequences,
-            properties,
+            attributes,
             // No policy or metric of an idle topic depends on the remaining fields.
             id: _,
             name: _,
@@ -137,7 +137,7 @@ impl IdleTopicSummary {
             is_terminated: terminated.is_some(),
             has_sequences: sequences.expiring().next().is_some(),
             ever_had_entries: ledgers.ever_had_entries(),
-            is_behind: properties.contains_key(crate::replicators::UNSETTLED_PROPERTY),
+            is_behind: attributes.topic().unsettled.is_some(),
             ..IdleTopicSummary::default()
         };
         let holders = cursors

@@ -47,7 +47,7 @@ pub(super) enum ShardOp {
     Trim(Index, Index),
     Move(Index, Index),
     Terminate(Index),
-    Property(Index, u8, Vec<u8>),
+    Attribute(Index, Index, bool),
     Tick,
     Committed,
     Checkpoint,
@@ -73,7 +73,7 @@ pub(super) fn shard_ops(max: usize) -> impl Strategy<Value = Vec<ShardOp>> {
         2 => (i(), i()).prop_map(|(t, at)| ShardOp::Trim(t, at)),
         4 => (i(), i()).prop_map(|(t, at)| ShardOp::Move(t, at)),
         1 => i().prop_map(ShardOp::Terminate),
-        2 => (i(), 0u8..3, vec(any::<u8>(), 0..3)).prop_map(|(t, k, v)| ShardOp::Property(t, k, v)),
+        2 => (i(), i(), any::<bool>()).prop_map(|(t, k, is_kept)| ShardOp::Attribute(t, k, is_kept)),
         4 => Just(ShardOp::Tick),
         4 => Just(ShardOp::Committed),
         2 => Just(ShardOp::Checkpoint),
@@ -204,7 +204,7 @@ impl Run {
             | ShardOp::Trim(t, _)
             | ShardOp::Move(t, _)
             | ShardOp::Terminate(t)
-            | ShardOp::Property(t, ..) => {
+            | ShardOp::Attribute(t, ..) => {
                 let Some(topic) = id(t) else { return };
                 topic_step(shard, state.topics.get_mut(&topic).unwrap(), entries, n, op);
             }
@@ -442,17 +442,13 @@ fn topic_step(
             append(shard, LogRecord::Terminated { topic, at });
             state.terminated = Some(at);
         }
-        ShardOp::Property(_, key, value) => {
-            let key = format!("p{key}");
-            append(
-                shard,
-                LogRecord::TopicProperty {
-                    topic,
-                    key: &key,
-                    value,
-                },
-            );
-            state.set_property(&key, value);
+        ShardOp::Attribute(_, example, is_kept) => {
+            let examples = crate::attributes::tests::examples();
+            let (_, key, value) = example.get(&examples);
+            let value = if *is_kept { &value[..] } else { &[] };
+            let record = LogRecord::TopicProperty { topic, key, value };
+            state.apply(&record, 0, 0).unwrap();
+            append(shard, record);
         }
         _ => {}
     }

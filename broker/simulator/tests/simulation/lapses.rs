@@ -66,13 +66,14 @@ fn deduplication_replaces_producers_in_the_order_in_which_they_left() {
         assert_eq!(open(&mut world, &mut others, &topic, 0, "p0"), 7);
         // Only `p3` can be disconnected and still remembered.
         let ranks = ranks(&world, &topic);
-        assert!(ranks.iter().all(|key| key == "left/3"), "{ranks:?}");
+        assert!(ranks.iter().all(|id| *id == 3), "{ranks:?}");
     }
 }
 
-fn ranks(world: &World, topic: &str) -> Vec<String> {
-    let keys = world.logged(topic).properties.into_keys();
-    keys.filter(|key| key.starts_with("left/")).collect()
+fn ranks(world: &World, topic: &str) -> Vec<u32> {
+    let state = world.logged(topic);
+    let is_ranked = |id: &u32| state.attributes.producer(*id).rank.is_some();
+    (0..state.sequences.next()).filter(is_ranked).collect()
 }
 
 #[test]
@@ -91,7 +92,7 @@ fn ranks_of_producers_that_an_older_release_forgot_are_removed() {
         },
     );
     world.stats(&topic);
-    assert_eq!(ranks(&world, &topic), ["left/0", "left/2"]);
+    assert_eq!(ranks(&world, &topic), [0, 2]);
 }
 
 fn call(world: &mut World, command: &BaseCommand) -> BaseCommand {

@@ -8,6 +8,7 @@ use vela_base::invariant::broken;
 
 use super::read::CatalogStateReader;
 use super::{CatalogScanResult, IdleTopicCatalog};
+use crate::attributes::TopicAttribute;
 use crate::idle::{TopicIds, decode_state, encode_state};
 use crate::sorted::ShardFileSystem;
 use crate::summary::COMPACTION_CURSOR;
@@ -57,7 +58,7 @@ fn outline_of(mut state: TopicState) -> TopicState {
     state.cursors.retain(|_, it| it.name == COMPACTION_CURSOR);
     if !state.cursors.is_empty() {
         (outline.cursors, outline.next_cursor) = (state.cursors, state.next_cursor);
-        outline.properties = state.properties;
+        outline.set(TopicAttribute::View(state.attributes.topic().view).into());
     }
     outline.ledgers = state.ledgers;
     outline

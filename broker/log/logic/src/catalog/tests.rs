@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
+use crate::attributes::{Attribute, TopicAttribute};
 use crate::idle::IdleTopic;
 use crate::sorted::tests::Files;
 use crate::sorted::{
@@ -106,7 +107,7 @@ impl Shard {
         }
     }
 
-    fn change(&mut self, topic: TopicId, value: &[u8]) {
+    fn change(&mut self, topic: TopicId, step: u8) {
         let packed = self.load(&self.live, topic).unwrap();
         if self.live.tables.supersede(topic) {
             self.log(LogRecord::TopicLoaded {
@@ -114,14 +115,12 @@ impl Shard {
                 state: &packed.encoded_state().unwrap(),
             });
         }
-        self.log(LogRecord::TopicProperty {
-            topic,
-            key: "k",
-            value,
-        });
+        let epoch = Attribute::Topic(TopicAttribute::Epoch(Some(step.into())));
+        let record = epoch.to_record(&self.model[&topic], crate::Format::NEWEST);
+        self.log(record.unwrap().as_record());
         let state = self.model.get_mut(&topic).unwrap();
         assert_eq!(packed.state().as_ref(), Some(&*state));
-        state.set_property("k", value);
+        state.set(epoch);
         self.live.idle.insert(IdleTopic::of(state, 0));
     }
 
@@ -184,7 +183,7 @@ proptest! {
         let (mut shard, mut job) = (Shard::default(), None);
         for (step, (op, index)) in (0..).zip(ops) {
             match (op, crate::testing::pick(&index, &Vec::from_iter(shard.model.keys().copied()))) {
-                (0 | 1, Some(id)) => shard.change(id, &[step]),
+                (0 | 1, Some(id)) => shard.change(id, step),
                 (2, Some(id)) => shard.delete(id),
                 (3..=5, _) => match job.take() {
                     Some(report) => shard.adopt(report),

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::super::attributes::keyed;
 use super::super::fields::{put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64};
 use super::super::ledgers::{EntryRangeInBlock, put_ledger};
 use super::super::pieces::{EncoderOutput, IncrementallyEncodable};
@@ -49,8 +50,10 @@ pub struct CheckpointEncoder {
 
 /// Returns the checkpoint version to write for a storage format.
 fn version(format: Format) -> u32 {
-    if format.allows(Feature::RedeliveryCounts) {
+    if format.allows(Feature::Attributes) {
         super::VERSION
+    } else if format.allows(Feature::RedeliveryCounts) {
+        super::VERSION_8
     } else if format.allows(Feature::Catalogs) {
         super::VERSION_7
     } else {
@@ -150,7 +153,7 @@ impl CheckpointEncoder {
         out.push(1);
         put_u32(out, topic.id);
         put_text(out, &topic.name);
-        put_head(out, topic);
+        put_head(out, topic, self.version);
     }
 
     /// Moves about `budget` bytes of added data to the output, and subtracts them from the budget. If some of the
@@ -210,17 +213,18 @@ impl EncoderOutput for CheckpointEncoder {
 /// Encodes all fields that follow a topic's name in one step, in the checkpoint version that
 /// [`TopicState::packed_version`] returns.
 pub(crate) fn encode_unnamed(out: &mut Vec<u8>, topic: &TopicState) {
-    put_head(out, topic);
+    let version = topic.packed_version();
+    put_head(out, topic, version);
     put_ledgers(out, topic);
-    end_topic(out, topic, topic.packed_version());
+    end_topic(out, topic, version);
 }
 
 /// Encodes the fields between a topic's name and its ledgers.
-fn put_head(out: &mut Vec<u8>, topic: &TopicState) {
+fn put_head(out: &mut Vec<u8>, topic: &TopicState, version: u32) {
     let TopicState {
         created_ms,
         terminated,
-        properties,
+        attributes,
         ledgers,
         // The caller has already encoded the id and name.
         id: _,
@@ -240,10 +244,17 @@ fn put_head(out: &mut Vec<u8>, topic: &TopicState) {
         }
         None => out.push(0),
     }
-    put_len(out, properties.len());
-    for (key, value) in properties {
-        put_text(out, key);
-        put_blob(out, value);
+    let attributes = attributes.contents();
+    if version > super::VERSION_8 {
+        put_len(out, attributes.len());
+        attributes.iter().for_each(|it| it.encode(out));
+    } else {
+        let named = Vec::from_iter(attributes.iter().filter_map(|it| keyed::encode(it, topic)));
+        put_len(out, named.len());
+        for (key, value) in named {
+            put_text(out, &key);
+            put_blob(out, &value);
+        }
     }
     put_u64(out, ledgers.base());
     put_len(out, ledgers.ledgers().len());

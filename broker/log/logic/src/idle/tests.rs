@@ -30,11 +30,11 @@ proptest! {
     #[test]
     fn a_packed_topic_knows_its_bytes_in_a_checkpoint(ops in shard_ops(80)) {
         let shard = run(&ops).state;
-        let len = |topic: Option<&TopicState>| checkpoint::encode_as(Format::NEWEST, u64::MAX, shard.next_topic, &shard.tables, topic).len();
+        let len = |topic: Option<&TopicState>| checkpoint::encode_as(Format::of_cluster(11), u64::MAX, shard.next_topic, &shard.tables, topic).len();
         for state in shard.topics.values() {
             // A packed state without redelivery counts omits the empty count lists, which take 4
             // bytes per cursor.
-            let lists = usize::from(state.packed_version() < checkpoint::VERSION) * 4 * state.cursors.len();
+            let lists = usize::from(state.packed_version() < checkpoint::VERSION_8) * 4 * state.cursors.len();
             prop_assert_eq!(IdleTopic::of(state, 0).checkpoint_bytes() + lists, len(Some(state)) - len(None));
         }
     }
@@ -44,7 +44,7 @@ proptest! {
         let run = run(&ops);
         let checkpoint = run.checkpoints.first().map(|(_, bytes)| {
             let (seq, it) = checkpoint::decode(bytes).unwrap();
-            let has_counts = it.topics.values().any(|it| it.packed_version() == checkpoint::VERSION);
+            let has_counts = it.topics.values().any(|it| it.packed_version() == checkpoint::VERSION_8);
             let format = if has_counts { Format::NEWEST } else { Format::of_cluster([3, 4, 5][format]) };
             checkpoint::encode_as(format, seq, it.next_topic, &it.tables, it.topics.values())
         });
@@ -98,12 +98,12 @@ fn a_start_passes_over_topics_that_cannot_be_packed() {
                 0,
             )
             .unwrap();
-        let value = &vec![0; if topic == 1 { 1 << 20 } else { 1000 }];
+        let value = &vec![b'='; if topic == 1 { 1 << 20 } else { 1000 }];
         state
             .apply(
                 LogRecord::TopicProperty {
                     topic,
-                    key: "k",
+                    key: "property/k",
                     value,
                 },
                 1,
@@ -114,8 +114,16 @@ fn a_start_passes_over_topics_that_cannot_be_packed() {
     run_to_completion(state.read_directories(&Files::default())).unwrap();
     assert!(state.topics.keys().eq(&[0, 1]));
     assert_eq!(
-        state.idle.get(2).unwrap().state().unwrap().properties["k"],
-        [0; 1000]
+        state
+            .idle
+            .get(2)
+            .unwrap()
+            .state()
+            .unwrap()
+            .attributes
+            .topic()
+            .properties["k"],
+        "=".repeat(999)
     );
 }
 

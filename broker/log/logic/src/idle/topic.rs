@@ -354,8 +354,8 @@ fn estimate(state: &TopicState) -> usize {
             .map(|(key, value)| key.len() + value.len());
         64 + it.name.len() + texts.sum::<usize>() + 4 * summed_ranges(&it.acks)
     });
-    let properties = state.properties.values().map(|it| 16 + it.len());
-    cursors.chain(properties).sum::<usize>()
+    cursors.sum::<usize>()
+        + state.attributes.bytes(8)
         + 84 * state.ledgers.ledgers().len()
         + 20 * state.ledgers.extents()
         + 48 * state.sequences.len()

@@ -28,7 +28,7 @@ pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
         name,
         ledgers,
         cursors,
-        properties,
+        attributes,
         sequences,
         // `bitmap_bytes` accounts for transactions and acknowledgments separately.
         transactions: _,
@@ -47,11 +47,10 @@ pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
         } = &**it;
         cursor(name, properties)
     });
-    let properties = properties.iter().map(|(key, it)| property(key, it));
     let producers = sequences.iter().map(|(_, it)| producer(&it.name));
     let bitmaps = Some(bitmap_bytes(state)).filter(|it| *it < LARGE_BYTES);
     let parts: usize = cursors
-        .chain(properties)
+        .chain([attributes.bytes(ITEM_BYTES)])
         .chain(producers)
         .chain(bitmaps)
         .sum();
@@ -65,6 +64,7 @@ pub(super) fn growth(record: &LogRecord<'_>) -> usize {
         LogRecord::CursorCreated {
             name, properties, ..
         } => cursor(name, properties),
+        LogRecord::Attribute { change, .. } => property("", change),
         LogRecord::TopicProperty { key, value, .. } => property(key, value),
         LogRecord::SequenceOpened { name, .. } => producer(name),
         LogRecord::LedgerOpened { .. } => ITEM_BYTES,

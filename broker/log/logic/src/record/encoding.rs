@@ -29,6 +29,7 @@ const TRANSACTION: u8 = 20;
 const CATALOGS: u8 = 21;
 const TOPIC_LOADED: u8 = 22;
 const REDELIVERED: u8 = 23;
+const ATTRIBUTE: u8 = 24;
 
 impl<'a> LogRecord<'a> {
     /// Encodes all fields except the payload into `head`. The full record is that header followed
@@ -145,6 +146,7 @@ impl<'a> LogRecord<'a> {
             Self::Catalogs { .. } => put_kind(head, CATALOGS, 0),
             Self::TopicLoaded { topic, .. } => put_kind(head, TOPIC_LOADED, *topic),
             Self::Transaction { topic, .. } => put_kind(head, TRANSACTION, *topic),
+            Self::Attribute { topic, .. } => put_kind(head, ATTRIBUTE, *topic),
             Self::Terminated { topic, at } => put_at(head, TERMINATED, *topic, *at),
             Self::TopicProperty { topic, key, .. } => {
                 put_kind(head, TOPIC_PROPERTY, *topic);
@@ -164,6 +166,7 @@ impl<'a> LogRecord<'a> {
             Self::TopicLoaded { state, .. } => state,
             Self::Tables { change }
             | Self::Catalogs { change }
+            | Self::Attribute { change, .. }
             | Self::Transaction { change, .. } => change,
             _ => &[],
         }
@@ -186,7 +189,7 @@ impl<'a> LogRecord<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self, RecordDecodeError> {
         let mut r = BinaryFieldReader::new(bytes);
         let kind = r.u8()?;
-        if !(TOPIC_CREATED..=REDELIVERED).contains(&kind) {
+        if !(TOPIC_CREATED..=ATTRIBUTE).contains(&kind) {
             return Err(RecordDecodeError::UnknownKind(kind));
         }
         let topic = r.u32()?;
@@ -251,6 +254,10 @@ impl<'a> LogRecord<'a> {
             },
             TABLES if topic == 0 => Self::Tables { change: r.rest() },
             TRANSACTION => Self::Transaction {
+                topic,
+                change: r.rest(),
+            },
+            ATTRIBUTE => Self::Attribute {
                 topic,
                 change: r.rest(),
             },

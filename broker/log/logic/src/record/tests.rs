@@ -18,7 +18,7 @@ struct Owned {
 
 prop_compose! {
     fn owned()(
-        kind in 1u8..=18,
+        kind in 1u8..=19,
         ids in any::<(u32, u32)>(),
         numbers in any::<(i64, i64, u64)>(),
         text in "\\PC{0,20}",
@@ -123,6 +123,10 @@ fn with<T>(o: &Owned, f: impl FnOnce(LogRecord<'_>) -> T) -> T {
         15 => LogRecord::SequenceClosed {
             topic,
             producer: cursor,
+        },
+        19 => LogRecord::Attribute {
+            topic,
+            change: &o.data,
         },
         _ => LogRecord::TopicProperty {
             topic,

@@ -13,12 +13,12 @@ use super::topics::IntegrityCheckTopicStates;
 use super::verify::{BlockCheckResult, intact_entry, is_live};
 use super::walk::SegmentBlockIterator;
 use super::{ShardIntegrityCheckResult, ShardRepairContext};
+use crate::attributes::{SubscriptionAttribute, TopicAttribute};
 use crate::block::{BLOCK_LEN_MAX, Block};
 use crate::catalog::CatalogWriter;
 use crate::checkpoint::CheckpointEncoder;
 use crate::idle::TopicIds;
 use crate::sorted::{NewSortedTableParams, ShardFileId, ShardFileSystem, SortedTableList};
-use crate::state::{BOOKMARKS, REPAIRED};
 use crate::stored::rows::entry_id_range;
 use crate::stored::{ReadOnlyShardStorage, SegmentBlockRange};
 use crate::wal::Checkpoint;
@@ -152,11 +152,11 @@ impl<S: ReadOnlyShardStorage> RepairedTopicWriter<'_, S> {
                 self.found.log_bytes(topic.id, ledger),
             )
         });
-        topic
-            .properties
-            .retain(|key, _| !key.starts_with(BOOKMARKS));
+        for cursor in Vec::from_iter(topic.attributes.subscriptions().map(|it| it.0)) {
+            topic.set((cursor, SubscriptionAttribute::Bookmark(None)).into());
+        }
         if self.with_losses.contains(topic.id) {
-            topic.set_property(REPAIRED, b"1");
+            topic.set(TopicAttribute::IsRepaired(true).into());
         }
         topic
     }

@@ -72,14 +72,14 @@ fn a_life() {
     assert_eq!(shard.topics[&0].cursors[&0].acks.ranges().len(), 0);
     let record = LogRecord::TopicProperty {
         topic: 0,
-        key: "p",
+        key: "auto",
         value: b"1",
     };
     apply(&mut shard, record);
-    assert_eq!(shard.topics[&0].properties["p"], b"1");
+    assert!(shard.topics[&0].attributes.topic().is_automatic);
     let record = LogRecord::TopicProperty {
         topic: 0,
-        key: "p",
+        key: "auto",
         value: b"",
     };
     apply(&mut shard, record);
@@ -101,7 +101,8 @@ fn a_life() {
     };
     apply(&mut shard, record);
     assert_eq!(shard.topics[&0].terminated, Some(Position::new(7, 2)));
-    assert!(shard.topics[&0].properties.is_empty() && shard.topics[&0].cursors.is_empty());
+    assert_eq!(shard.topics[&0].attributes, Attributes::default());
+    assert!(shard.topics[&0].cursors.is_empty());
     apply(&mut shard, LogRecord::TopicDeleted { topic: 0 });
     apply(&mut shard, LogRecord::TopicDeleted { topic: 0 });
     assert_eq!(

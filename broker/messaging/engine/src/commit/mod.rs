@@ -2,6 +2,7 @@
 //!
 //! The queue is in the order of the log. So receipts are in order, and nothing is answered early, by construction.
 
+pub(crate) mod attributes;
 pub(crate) mod catch_up;
 mod checkpoint;
 mod diagnosis;
@@ -285,13 +286,6 @@ impl CommitLog {
         }
     }
 
-    /// Sets a topic property in the log and in the topic's state. An empty value removes the property.
-    pub(crate) fn set_property(&mut self, state: &mut TopicState, key: &str, value: &[u8]) {
-        let topic = state.id;
-        self.append(&LogRecord::TopicProperty { topic, key, value });
-        state.set_property(key, value);
-    }
-
     /// Applies a change to a topic's transaction state, and appends the change to the log.
     pub(crate) fn change_transactions(&mut self, state: &mut TopicState, change: &TxnStateChange) {
         let mut bytes = Vec::with_capacity(64);
@@ -323,7 +317,7 @@ impl CommitLog {
         }
     }
 
-    /// Queues the receipt of a SEND whose entry is in block `seq`. The receipt also waits for any properties logged after the entry.
+    /// Queues the receipt of a SEND whose entry is in block `seq`. The receipt also waits for any attributes logged after the entry.
     #[inline]
     pub(crate) fn push_receipt(
         &mut self,

@@ -1,21 +1,17 @@
 //! The storage of a compacted view.
 //!
 //! A view's entries are the only ledger of a *companion*: a hidden topic in the same shard, named
-//! `compacted/LEDGER/TOPIC`. A property of the compacted topic names the ledger, so a single log
-//! record switches from one view to the next. A companion that no property refers to is left over
+//! `compacted/LEDGER/TOPIC`. An attribute of the compacted topic names the ledger, so a single log
+//! record switches from one view to the next. A companion that no topic refers to is left over
 //! from a crash.
 
 use std::collections::BTreeSet;
 
-use bytes::{Buf, BufMut};
-
 use super::{CompactedEntry, SUBSCRIPTION};
-use crate::commit::{CommitLog, CopyOnWriteTopicState};
+use crate::commit::{CommitLog, CopyOnWriteTopicState, attributes};
 use crate::name::COMPANION_PREFIX;
-use vela_log::state::REPAIRED;
+use vela_log::attributes::{StoredView, TopicAttribute};
 use vela_log::{LogRecord, Position, TopicId, TopicState};
-
-const PROPERTY: &str = "compaction";
 
 /// A topic's compacted view, which holds the latest message for each key.
 #[derive(Copy, Clone, Debug)]
@@ -53,8 +49,7 @@ pub fn unclaimed_views<'a>(topics: impl Iterator<Item = &'a TopicState>) -> Vec<
             .cursors
             .values()
             .find(|cursor| cursor.name == SUBSCRIPTION)?;
-        let ledger = topic.properties.get(PROPERTY)?.as_slice().try_get_i64_le();
-        Some(companion_name(ledger.ok()?, topic))
+        Some(companion_name(topic.attributes.topic().view?.ledger, topic))
     });
     let claimed: BTreeSet<_> = claimed.collect();
     companions.retain(|companion| !claimed.contains(&companion.name));
@@ -150,26 +145,22 @@ impl CompactedView {
     /// Returns whether `vela repair` has marked entries of the compacted view as lost.
     pub(crate) fn is_repaired(&self, commits: &CommitLog) -> bool {
         let companion = commits.companions.get(&self.companion);
-        companion.is_some_and(|state| state.properties.contains_key(REPAIRED))
+        companion.is_some_and(|state| state.attributes.topic().is_repaired)
     }
 
-    /// Stores the topic's current compacted view as a topic property, or removes the property if
-    /// `view` is `None`.
+    /// Stores the topic's current compacted view; `None` removes it.
     pub(crate) fn store(
         view: Option<&CompactedView>,
         commits: &mut CommitLog,
         topic: &mut TopicState,
     ) {
-        let mut value = Vec::new();
-        if let Some(view) = view {
-            value.put_i64_le(view.ledger);
-            for position in [view.horizon, view.last] {
-                value.put_i64_le(position.ledger);
-                value.put_i64_le(position.entry);
-            }
-            value.put_i32_le(view.last_index);
-        }
-        commits.set_property(topic, PROPERTY, &value);
+        let stored = view.map(|it| StoredView {
+            ledger: it.ledger,
+            horizon: it.horizon,
+            last: it.last,
+            last_index: it.last_index,
+        });
+        attributes::set(commits, topic, TopicAttribute::View(stored));
     }
 
     /// Loads a topic's stored compacted view. `find` looks up the view's hidden storage topic
@@ -178,12 +169,12 @@ impl CompactedView {
         topic: &TopicState,
         find: impl FnOnce(&str) -> Option<&'a TopicState>,
     ) -> Option<CompactedView> {
-        let mut value = topic.properties.get(PROPERTY)?.as_slice();
-        let mut number = || value.try_get_i64_le().ok();
-        let ledger = number()?;
-        let horizon = Position::new(number()?, number()?);
-        let last = Position::new(number()?, number()?);
-        let last_index = value.try_get_i32_le().ok()?;
+        let StoredView {
+            ledger,
+            horizon,
+            last,
+            last_index,
+        } = topic.attributes.topic().view?;
         let Some(companion) = find(&companion_name(ledger, topic)) else {
             tracing::error!(
                 topic = topic.name,

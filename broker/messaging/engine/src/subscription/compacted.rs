@@ -6,18 +6,25 @@
 //!
 //! A cursor cannot record individual acknowledgments in trimmed ledgers, and treats the acknowledgment of the first
 //! remaining entry as that of everything before it. Such acknowledgments are *deferred* until it has caught up.
+//!
+//! A TTL, a backlog quota eviction and a skip remove entries from the backlog by moving the cursor.
+//! The compacted view is the topic's state, not a backlog: a consumer with `readCompacted` must
+//! still get every key that it has not acknowledged. So the subscription keeps its *view position*,
+//! the mark-delete position from before that move, until its consumer has acknowledged the view up
+//! to the cursor.
 
 use vela_proto::ServerError;
 
 use super::ack::{UNCHECKED_WORDS, WIDE_SET};
 use super::deferred::{DEFERRED_MAX, DeferredCompactedEntryAcks};
 use super::dispatcher::Dispatcher;
-use super::{Subscription, TopicLogView, roles, view_position};
-use crate::commit::CommitLog;
+use super::{Subscription, TopicLogView, roles};
+use crate::commit::{CommitLog, attributes};
 use crate::compaction::{
     CompactedEntry, CompactedReadError, CompactedView, CompactedViewReader, intersect,
 };
 use crate::message::{AckedId, StaticServerError};
+use vela_log::attributes::SubscriptionAttribute::ViewPosition;
 use vela_log::{self as log, CursorRole, Position, TopicState};
 
 /// Maximum number of acknowledged entries of the compacted view that the mark-delete position
@@ -324,7 +331,8 @@ impl Subscription {
 
     /// Loads the stored mark-delete position in the compacted view after a restart.
     pub(crate) fn load_view_position(&mut self, state: &TopicState) {
-        self.view_position = self.cursor.and_then(|id| view_position::load(state, id));
+        self.view_position =
+            (self.cursor).and_then(|id| state.attributes.subscription(id).view_position);
         self.read = self.view_mark_delete(state);
     }
 
@@ -337,7 +345,7 @@ impl Subscription {
         if std::mem::replace(&mut self.view_position, to) != to
             && let Some(cursor) = self.cursor
         {
-            view_position::store(commits, state, cursor, to);
+            attributes::set(commits, state, (cursor, ViewPosition(to)));
         }
     }
 

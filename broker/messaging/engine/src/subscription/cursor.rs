@@ -3,7 +3,7 @@
 //! During a seek nothing is dispatched or acknowledged, and new consumers wait.
 
 use super::delayed::bookmark;
-use super::{Subscription, TopicLogView, properties, roles};
+use super::{Subscription, TopicLogView, roles};
 
 use crate::context::EngineContext;
 use crate::message::{OpenConsumer, ProducerOrConsumerRef};
@@ -38,10 +38,17 @@ impl Subscription {
     }
 
     pub(crate) fn properties(&self, state: &TopicState) -> Vec<(String, String)> {
-        let Some(cursor) = self.cursor.and_then(|cursor| state.cursors.get(&cursor)) else {
-            return self.own_properties.clone();
-        };
-        properties::replaced(state, &self.name).unwrap_or_else(|| cursor.properties.clone())
+        let initial = self.cursor.and_then(|cursor| state.cursors.get(&cursor));
+        let initial = initial.map_or(&self.own_properties, |it| &it.properties);
+        self.replaced_properties(state).unwrap_or(initial).to_vec()
+    }
+
+    /// Returns the properties that have replaced a durable subscription's initial ones, if any.
+    pub(crate) fn replaced_properties<'a>(
+        &self,
+        state: &'a TopicState,
+    ) -> Option<&'a [(String, String)]> {
+        (state.attributes.subscription(self.cursor?).properties).as_deref()
     }
 
     /// Acknowledges the log up to and including `to`.

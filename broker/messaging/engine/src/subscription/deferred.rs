@@ -2,14 +2,14 @@
 //! [`super::compacted`].
 //!
 //! Acks that arrive in order are applied immediately and never stored. Each other ack is stored as
-//! the topic property `ack/CURSOR/LEDGER:ENTRY`, whose value is its ack set, so it is as durable as
-//! any acknowledgment.
+//! an attribute of the subscription, so it is as durable as any acknowledgment.
 
 use std::collections::BTreeMap;
 
 use super::TopicLogView;
-use crate::commit::CommitLog;
+use crate::commit::{CommitLog, attributes};
 use crate::compaction::intersect;
+use vela_log::attributes::SubscriptionAttribute::DeferredAck;
 use vela_log::{CursorId, Position, TopicState};
 
 /// Maximum number of acknowledgments of compacted entries per subscription that wait until the
@@ -31,25 +31,12 @@ pub(super) struct DeferredCompactedEntryAcks {
     new: BTreeMap<Position, Vec<i64>>,
 }
 
-fn prefix(cursor: CursorId) -> String {
-    format!("ack/{cursor}/")
-}
-
 impl DeferredCompactedEntryAcks {
     pub(super) fn load(state: &TopicState, cursor: Option<CursorId>) -> Self {
-        let Some(prefix) = cursor.map(prefix) else {
-            return DeferredCompactedEntryAcks::default();
-        };
-        let stored = state.properties.range(prefix.clone()..);
-        let saved = stored.map_while(|(key, value)| {
-            let (ledger, entry) = key.strip_prefix(&prefix)?.split_once(':')?;
-            let position = Position::new(ledger.parse().ok()?, entry.parse().ok()?);
-            let words = value.as_chunks().0.iter().copied().map(i64::from_le_bytes);
-            Some((position, words.collect()))
-        });
+        let saved = cursor.map(|it| state.attributes.subscription(it).deferred_acks.clone());
         DeferredCompactedEntryAcks {
             cursor,
-            saved: saved.collect(),
+            saved: saved.unwrap_or_default(),
             new: BTreeMap::new(),
         }
     }
@@ -99,7 +86,7 @@ impl DeferredCompactedEntryAcks {
             let first = self.saved.keys().next().is_none_or(|first| at < *first);
             let limit = DEFERRED_MAX + usize::from(first);
             if self.saved.len() < limit || self.saved.contains_key(&at) {
-                self.store(log.commits, log.state, at, &open);
+                self.store(log.commits, log.state, at, Some(open.clone()));
                 self.saved.insert(at, open);
             } else {
                 all = false;
@@ -123,14 +110,19 @@ impl DeferredCompactedEntryAcks {
             .filter(|first| *first.key() <= through)
         {
             let (at, _) = first.remove_entry();
-            self.store(commits, state, at, &[]);
+            self.store(commits, state, at, None);
         }
     }
 
-    fn store(&self, commits: &mut CommitLog, state: &mut TopicState, at: Position, open: &[i64]) {
-        if let Some(prefix) = self.cursor.map(prefix) {
-            let value: Vec<u8> = open.iter().flat_map(|word| word.to_le_bytes()).collect();
-            commits.set_property(state, &format!("{prefix}{at}"), &value);
+    fn store(
+        &self,
+        commits: &mut CommitLog,
+        state: &mut TopicState,
+        at: Position,
+        open: Option<Vec<i64>>,
+    ) {
+        if let Some(cursor) = self.cursor {
+            attributes::set(commits, state, (cursor, DeferredAck((at, open))));
         }
     }
 }

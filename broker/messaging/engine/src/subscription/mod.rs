@@ -21,7 +21,6 @@ mod masked;
 pub(crate) mod memory;
 pub(crate) mod pending_acks;
 pub(crate) mod permits;
-pub(crate) mod properties;
 pub(crate) mod recall;
 pub(crate) mod redeliveries;
 pub(crate) mod replicator;
@@ -33,7 +32,6 @@ pub(crate) mod skip;
 pub(crate) mod sticky;
 pub(crate) mod throttle;
 pub(crate) mod unacked;
-mod view_position;
 pub(crate) mod waiting;
 
 pub(crate) use self::dispatch::{ENTRY_COST, prepare};

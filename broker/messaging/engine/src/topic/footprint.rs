@@ -11,7 +11,7 @@ use super::admin::properties;
 use super::produce::marks;
 use crate::cost;
 use crate::name::TopicName;
-use crate::subscription::{self, Subscription, roles};
+use crate::subscription::{Subscription, roles};
 
 /// The memory categories under which the parts of a [`MemoryUsageByKind`] are charged.
 const KINDS: [Kind; 3] = [Kind::Topics, Kind::Properties, Kind::ProducerNames];
@@ -48,7 +48,7 @@ impl MemoryUsageByKind {
         let Some(cursor) = cursor else {
             return Self::subscription(&sub.name, &sub.own_properties);
         };
-        let replaced = subscription::properties::replaced_bytes(&topic.state, &sub.name);
+        let replaced = sub.replaced_properties(&topic.state).map_or(0, cost::pairs);
         Self::subscription(&sub.name, &cursor.properties) + Self::properties(replaced)
     }
 
@@ -132,7 +132,7 @@ impl MemoryUsageByKind {
         let TopicState {
             sequences,
             // The properties that clients have set are counted below.
-            properties: _,
+            attributes: _,
             // These fields are counted with the topic and its subscriptions.
             name: _,
             cursors: _,

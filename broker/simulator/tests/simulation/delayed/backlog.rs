@@ -1,7 +1,6 @@
 //! Delayed backlogs that do not fit in memory: how many reads they cost, and how they are counted.
 
 use vela_engine::admin::{SubscriptionRequest, TopicRequest};
-use vela_log::state::BOOKMARKS;
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::World;
 use vela_simulator::client::{ScriptedClient, say};
@@ -79,10 +78,8 @@ impl Jobs {
 
     fn has_bookmark(&self) -> bool {
         let state = self.world.logged(TOPIC);
-        state
-            .properties
-            .keys()
-            .any(|key| key.starts_with(BOOKMARKS))
+        let mut subscriptions = state.attributes.subscriptions();
+        subscriptions.any(|it| it.1.bookmark.is_some())
     }
 }
 

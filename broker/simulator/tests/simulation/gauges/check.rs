@@ -86,12 +86,9 @@ pub(super) fn all(run: &mut Run, when: &str, at_rest: bool) {
         .logged_beside(&run.topic)
         .partition(|it| it.name.starts_with("compacted/"));
     let log = topics.into_iter().find(|it| it.name == run.topic).unwrap();
-    // The property begins with the ledger of the view.
-    let view = log.properties.get("compaction").map(|value| {
+    let view = log.attributes.topic().view.map(|stored| {
         let mut ledgers = views.iter().flat_map(|it| it.ledgers.ledgers());
-        let view = ledgers
-            .find(|it| value.starts_with(&it.id.to_le_bytes()))
-            .unwrap();
+        let view = ledgers.find(|it| it.id == stored.ledger).unwrap();
         (view.entries as u64, view.kept_bytes())
     });
     let stored = run

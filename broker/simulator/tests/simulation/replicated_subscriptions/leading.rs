@@ -94,11 +94,8 @@ fn a_slow_consumer_is_carried_over_in_even_steps_also_after_a_crash_and_unloads(
     let mut scene = Scene::subscribed(&["a", "b"]);
     (1..=120).for_each(|entry| scene.snapshot(entry));
     let stored = |scene: &Scene| {
-        let properties = scene.world.logged(&scene.topic).properties;
-        properties
-            .keys()
-            .filter(|key| key.contains("snapshot"))
-            .count()
+        let state = scene.world.logged(&scene.topic);
+        state.attributes.topic().snapshots.len()
     };
     assert_eq!(stored(&scene), 30);
     scene
@@ -150,8 +147,8 @@ fn a_quiet_topic_writes_nothing_and_its_markers_are_no_backlog() {
     scene.world.pass(100_000, 1000);
     let after = scene.world.logged(&scene.topic);
     assert_eq!(
-        (after.ledgers.entries(), after.properties),
-        (3, before.properties)
+        (after.ledgers.entries(), after.attributes),
+        (3, before.attributes)
     );
 }
 
@@ -196,8 +193,8 @@ fn a_subscription_that_is_turned_off_or_deleted_asks_for_nothing() {
         scene.admin("r", request);
         scene.publish("a", "m");
         assert!(scene.requests().is_empty());
-        let stored = scene.world.logged(&scene.topic).properties;
-        assert!(!stored.keys().any(|key| key.contains("snapshot")));
+        let stored = scene.world.logged(&scene.topic).attributes;
+        assert!(stored.topic().snapshots.is_empty());
     }
 }
 

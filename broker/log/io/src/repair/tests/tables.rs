@@ -150,7 +150,7 @@ fn a_damaged_sorted_entry_is_named_and_costs_no_other() {
         assert_names(&report, &names[0]);
         assert!(data.path().join("aside-5").join(&names[0]).exists());
         let state = Writer::open(data.path()).state;
-        assert!(state.topics[&topic].properties.contains_key("repaired"));
+        assert!(state.topics[&topic].attributes.topic().is_repaired);
         let sorts = state.tables.all().iter().map(|table| table.sorts);
         assert!(sorts.eq([(1, 2), (3, 3)]));
     }

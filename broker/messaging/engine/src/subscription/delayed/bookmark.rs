@@ -2,19 +2,17 @@
 //! had no consumers, after a restart, or after its shard moved.
 //!
 //! Acknowledgments only accumulate, so an old bookmark stays valid until a seek or a repair undoes
-//! some. A durable subscription stores its bookmark as a topic property, logged after the
+//! some. A durable subscription stores its bookmark as an attribute, logged after the
 //! acknowledgments that the bookmark relies on.
 
-use bytes::{Buf, BufMut};
-use vela_log::sorted::DeliveryTimeKey;
-use vela_log::state::BOOKMARKS;
-use vela_log::{CursorId, Feature, Position, TopicState};
+use vela_log::attributes::{Bookmark, SubscriptionAttribute};
+use vela_log::{Feature, Position, TopicState};
 
 use super::super::Subscription;
 use super::DelayedDeliveryConfig;
 use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
-use crate::commit::CommitLog;
+use crate::commit::{CommitLog, attributes};
 
 /// Maximum number of unacknowledged entries listed in a bookmark (the resume point for delayed
 /// delivery). The bookmark ends before the first entry that does not fit.
@@ -26,74 +24,39 @@ const RENEW_MS: u64 = 60_000;
 /// delivery) is updated early. The in-memory limit on delayed entries applies if it is lower.
 const RENEW_ENTRIES: usize = 16_384;
 
-/// A resume point for delayed delivery. Every unacknowledged entry up to `read` is either listed in
-/// `open`, or is delayed with a (delivery time, position) key of `from` or later.
-#[derive(Eq, PartialEq, Debug)]
-pub(super) struct DelayedDeliveryCheckpoint {
-    read: Position,
-    from: DeliveryTimeKey,
-    open: Box<[Position]>,
+/// Builds a resume point for delayed delivery from the subscription's current state. Returns
+/// `None` while an entry whose delivery time was lost to damage is due.
+fn of(sub: &Subscription, queue: &DelayedEntryQueue, state: &TopicState) -> Option<Bookmark> {
+    let acks = sub.acks(state);
+    let from = queue
+        .least_key(|at| acks.is_acked(at))
+        .filter(|key| key.0 > 0)?;
+    let mut open = Vec::new();
+    let mut list = |rising: &mut dyn Iterator<Item = Position>| {
+        let read = rising.take_while(|at| *at <= sub.read);
+        open.extend(
+            read.filter(|at| !queue.sent.entries().contains_key(at))
+                .take(OPEN_MAX + 1),
+        );
+    };
+    list(&mut sub.pending_acks.positions());
+    list(&mut sub.replay.iter().copied());
+    list(&mut sub.dispatcher.all_aside());
+    list(&mut sub.selection.iter().flat_map(|it| it.queued()));
+    if let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) {
+        list(&mut transactions.participant.reserved_entries(cursor));
+    }
+    open.extend(sub.selection.iter().flat_map(|it| it.rejected()));
+    open.sort();
+    open.dedup();
+    let read = open.get(OPEN_MAX).map_or(sub.read, |at| at.before());
+    open.truncate(OPEN_MAX);
+    Some(Bookmark { read, from, open })
 }
 
-impl DelayedDeliveryCheckpoint {
-    /// Builds a resume point for delayed delivery from the subscription's current state. Returns
-    /// `None` while an entry whose delivery time was lost to damage is due.
-    fn of(sub: &Subscription, queue: &DelayedEntryQueue, state: &TopicState) -> Option<Self> {
-        let acks = sub.acks(state);
-        let from = queue
-            .least_key(|at| acks.is_acked(at))
-            .filter(|key| key.0 > 0)?;
-        let mut open = Vec::new();
-        let mut list = |rising: &mut dyn Iterator<Item = Position>| {
-            let read = rising.take_while(|at| *at <= sub.read);
-            open.extend(
-                read.filter(|at| !queue.sent.entries().contains_key(at))
-                    .take(OPEN_MAX + 1),
-            );
-        };
-        list(&mut sub.pending_acks.positions());
-        list(&mut sub.replay.iter().copied());
-        list(&mut sub.dispatcher.all_aside());
-        list(&mut sub.selection.iter().flat_map(|it| it.queued()));
-        if let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) {
-            list(&mut transactions.participant.reserved_entries(cursor));
-        }
-        open.extend(sub.selection.iter().flat_map(|it| it.rejected()));
-        open.sort();
-        open.dedup();
-        let read = open.get(OPEN_MAX).map_or(sub.read, |at| at.before());
-        open.truncate(OPEN_MAX);
-        Some(DelayedDeliveryCheckpoint {
-            read,
-            from,
-            open: open.into(),
-        })
-    }
-
-    /// Returns the approximate memory in bytes, including the stored topic property.
-    pub(super) fn memory(&self) -> usize {
-        2 * (size_of::<Self>() + size_of_val(&*self.open))
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        let mut value = self.from.0.to_le_bytes().to_vec();
-        for position in [self.from.1, self.read].iter().chain(&self.open) {
-            value.put_i64_le(position.ledger);
-            value.put_i64_le(position.entry);
-        }
-        value
-    }
-
-    fn decode(mut value: &[u8]) -> Option<Self> {
-        let at_ms = value.try_get_u64_le().ok()?;
-        let mut number = || value.try_get_i64_le().ok();
-        let mut positions = std::iter::from_fn(|| Some(Position::new(number()?, number()?)));
-        Some(DelayedDeliveryCheckpoint {
-            from: (at_ms, positions.next()?),
-            read: positions.next()?,
-            open: positions.collect(),
-        })
-    }
+/// Returns the approximate memory of a bookmark in bytes, including its stored copy.
+pub(super) fn memory(bookmark: &Bookmark) -> usize {
+    2 * (size_of::<Bookmark>() + size_of_val(&*bookmark.open))
 }
 
 /// Counts the entries delayed or dispatched since the bookmark (the resume point for delayed
@@ -124,17 +87,10 @@ impl DelayedCheckpointTracker {
     }
 }
 
-fn property(cursor: CursorId) -> String {
-    format!("{BOOKMARKS}{cursor}")
-}
-
 /// Loads a subscription's stored bookmark (its resume point for delayed delivery).
 pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
-    let cursor = sub.cursor.filter(|_| !state.properties.is_empty());
-    let value = cursor.and_then(|cursor| state.properties.get(&property(cursor)));
-    sub.delayed.bookmark = value
-        .and_then(|it| DelayedDeliveryCheckpoint::decode(it))
-        .map(Box::new);
+    let stored = |cursor| state.attributes.subscription(cursor).bookmark.clone();
+    sub.delayed.bookmark = sub.cursor.and_then(stored).map(Box::new);
 }
 
 /// Updates a subscription's bookmark (its resume point for delayed delivery). A subscription with
@@ -144,9 +100,8 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
         return forget(sub, commits, state);
     };
     let old = sub.delayed.bookmark.as_deref();
-    let is_better =
-        |new: &DelayedDeliveryCheckpoint| old.is_none_or(|old| old.read <= new.read && old != new);
-    let Some(new) = DelayedDeliveryCheckpoint::of(sub, queue, state).filter(is_better) else {
+    let is_better = |new: &Bookmark| old.is_none_or(|old| old.read <= new.read && old != new);
+    let Some(new) = of(sub, queue, state).filter(is_better) else {
         return;
     };
     // A broker that supports only older storage formats would not delete the stored resume point
@@ -155,19 +110,23 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
         && commits.log.format().allows(Feature::Schedules)
         && commits.refusal().is_none()
     {
-        commits.set_property(state, &property(cursor), &new.encode());
+        let stored = SubscriptionAttribute::Bookmark(Some(new.clone()));
+        attributes::set(commits, state, (cursor, stored));
     }
     sub.delayed.bookmark = Some(Box::new(new));
 }
 
 /// Deletes a subscription's bookmark (its resume point for delayed delivery). Must be called before
-/// logging the record that resets or deletes the cursor.
+/// logging the record that resets the cursor.
 pub(crate) fn forget(sub: &mut Subscription, commits: &mut CommitLog, state: &mut TopicState) {
     if sub.delayed.bookmark.take().is_some()
-        && let Some(key) = sub.cursor.map(property)
-        && state.properties.contains_key(&key)
+        && let Some(cursor) = sub.cursor
     {
-        commits.set_property(state, &key, &[]);
+        attributes::set(
+            commits,
+            state,
+            (cursor, SubscriptionAttribute::Bookmark(None)),
+        );
     }
 }
 

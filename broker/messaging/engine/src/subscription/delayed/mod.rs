@@ -23,11 +23,11 @@ use bytes::Bytes;
 use vela_log::Position;
 use vela_log::sorted::DeliveryTimeKey;
 
-use self::bookmark::DelayedDeliveryCheckpoint;
 use self::queue::DelayedEntryQueue;
 pub(super) use self::reading::{end_pass, read_ahead, read_on};
 pub(crate) use self::timing::{is_short, limit};
 use super::leftovers::DeferredDropQueue;
+use vela_log::attributes::Bookmark;
 
 /// The policy for delayed delivery.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -88,7 +88,7 @@ struct DelayedDeliveryState {
 #[derive(Default)]
 pub(crate) struct DelayedDeliveryTracker {
     active: Option<Box<DelayedDeliveryState>>,
-    bookmark: Option<Box<DelayedDeliveryCheckpoint>>,
+    bookmark: Option<Box<Bookmark>>,
     /// When the subscription's timer fires, in monotonic milliseconds.
     timer: Option<u64>,
 }
@@ -169,7 +169,7 @@ impl DelayedDeliveryTracker {
     /// Returns the approximate memory of the delayed delivery state in bytes, including its resume
     /// point (bookmark).
     pub(super) fn charged_bytes(&self) -> usize {
-        self.memory() + self.bookmark.as_ref().map_or(0, |it| it.memory())
+        self.memory() + self.bookmark.as_deref().map_or(0, bookmark::memory)
     }
 
     /// Whether a new entry with the delivery time `at_ms` must wait. One that is due within

@@ -4,17 +4,13 @@
 //! after a reconnect, every message below the last one it received. The id of an excerpt (filtered
 //! batch) is higher than all plain ids of its ledger. So once a Go consumer has done a seek on a
 //! subscription with selectors, Go consumers of such subscriptions also receive whole entries under
-//! excerpt-style ids.
+//! excerpt-style ids. The topic stores that fact, because the consumer may outlive the broker process.
 
 use vela_log::{Position, TopicState};
 
 use crate::client::SubType;
 use crate::keys::ConsumerKey;
 use crate::subscription::Subscription;
-
-/// The topic property that records that a Go consumer has done a seek on a subscription with
-/// selectors. It is persisted because the consumer may outlive the broker process.
-pub(crate) const PROPERTY: &str = "ordered-ids";
 
 pub(crate) fn may_need(sub: &Subscription, consumer: ConsumerKey) -> bool {
     sub.consumers[consumer].skips_lower_ids
@@ -44,7 +40,7 @@ pub(crate) fn for_consumer(
     id: Position,
 ) -> Position {
     let is_needed =
-        !id.is_excerpt() && may_need(sub, consumer) && state.properties.contains_key(PROPERTY);
+        !id.is_excerpt() && may_need(sub, consumer) && state.attributes.topic().has_ordered_ids;
     if is_needed { id.of_excerpt(0) } else { id }
 }
 

@@ -8,7 +8,7 @@ use crate::commit::BROKEN;
 use crate::cost;
 use crate::keys::SubscriptionKey;
 use crate::subscription::selection::admission;
-use crate::subscription::{Subscription, cumulative, properties, roles};
+use crate::subscription::{Subscription, cumulative, roles};
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::lifetime::offload;
 use crate::topic::replication::{FOREIGN_ID, cursors, is_foreign};
@@ -217,8 +217,9 @@ fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<Me
             Some(MemoryUsageByKind::subscription(name, properties))
         }
         (None, Peek(_)) => Some(MemoryUsageByKind::subscription(name, &[])),
-        (Some(_), SetProperties(new)) => {
-            let before = properties::replaced_bytes(&topic.state, name);
+        (Some(key), SetProperties(new)) => {
+            let before = topic.subs[*key].replaced_properties(&topic.state);
+            let before = before.map_or(0, cost::pairs);
             let growth = cost::pairs(new).saturating_sub(before);
             (growth > 0).then(|| MemoryUsageByKind::properties(growth))
         }

@@ -1,6 +1,7 @@
 //! Moving a subscription's cursor by other means than an ACK: seek, reset, skip, expiry.
 
 use vela_log::Position;
+use vela_log::attributes::TopicAttribute;
 use vela_proto::ServerError;
 
 use crate::admin::CursorResetTarget;
@@ -41,8 +42,9 @@ pub(crate) fn seek(
         && topic.is_persistent()
         && ordered_ids::may_need(&topic.subs[request.sub], consumer)
     {
-        let state = topic.state.change(&mut cx.commits.checkpoint);
-        cx.commits.set_property(state, ordered_ids::PROPERTY, &[1]);
+        topic
+            .state
+            .set(cx.commits, TopicAttribute::HasOrderedIds(true));
     }
     let sub = &topic.subs[request.sub];
     let gets_excerpts = sub

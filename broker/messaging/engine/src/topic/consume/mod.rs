@@ -19,6 +19,7 @@ use super::footprint::MemoryUsageByKind;
 use super::produce::terminate;
 use super::replication::{is_foreign, reading};
 use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscriptions, segment};
+use crate::commit::attributes;
 use crate::context::EngineContext;
 use crate::discards::Discard;
 use crate::error_code;
@@ -31,7 +32,7 @@ use crate::subscription::delayed::bookmark;
 use crate::subscription::dispatcher::Dispatcher;
 use crate::subscription::joining::ConsumerAdmissionResult;
 use crate::subscription::selection::admission::SubscriptionAndConsumerFilters;
-use crate::subscription::{ORPHAN_MS, Subscription, properties, reservations, roles};
+use crate::subscription::{ORPHAN_MS, Subscription, reservations, roles};
 use crate::timers::TopicTimerAction;
 
 /// The dispatcher that a subscription gets if this is its first consumer.
@@ -321,8 +322,6 @@ impl Topic {
             .map(|(key, value)| (key.as_str(), value.as_str()))
             .collect();
         let state = self.state.change(&mut cx.commits.checkpoint);
-        // A crash may have left the properties of an earlier subscription of this name.
-        properties::forget(cx.commits, state, name);
         let (topic, cursor) = (state.id, state.next_cursor);
         cx.commits.append(&LogRecord::CursorCreated {
             topic,
@@ -483,13 +482,7 @@ impl Topic {
             replicated_subscriptions::deleting(self, cx, key);
             let before = MemoryUsageByKind::of(self, &self.subs[key]);
             let state = self.state.change(&mut cx.commits.checkpoint);
-            bookmark::forget(&mut self.subs[key], cx.commits, state);
-            cx.commits.append(&LogRecord::CursorDeleted {
-                topic: state.id,
-                cursor,
-            });
-            state.delete_cursor(cursor);
-            replicated_subscriptions::unconsumed::forget(self, cx, cursor);
+            attributes::delete_cursor(cx.commits, state, cursor);
             self.footprint
                 .replace(before, MemoryUsageByKind::of(self, &self.subs[key]));
         }
@@ -520,7 +513,6 @@ impl Topic {
             let state = self.state.change(&mut cx.commits.checkpoint);
             sub.leave_view(cx.commits, state);
             reservations::forget(&sub, state);
-            properties::forget(cx.commits, state, &sub.name);
             self.trim(cx.commits, cx.now);
             if sub.is_compaction() {
                 compaction::discard_view(self, cx);

@@ -2,18 +2,20 @@
 //! they filter out.
 
 use vela_base::invariant::invariant;
+use vela_log::attributes::SubscriptionAttribute;
 use vela_proto::ServerError;
 use vela_selector::JmsMessageFilter;
 
+use crate::commit::attributes;
 use crate::cost;
 use crate::discards::Discard;
 use crate::keys::SubscriptionKey;
 use crate::layout::scalable::MANAGED;
 use crate::message::OpenConsumer;
 use crate::subscription::consumers::Consumer;
+use crate::subscription::roles;
 use crate::subscription::selection::admission::{self, SubscriptionAndConsumerFilters};
 use crate::subscription::selection::{FilteredOutMessageAcks, finished_consumer};
-use crate::subscription::{properties, roles};
 use crate::topic::clients::TopicAttachError;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::replicated_subscriptions::{CursorAckSnapshot, is_replicated};
@@ -63,7 +65,7 @@ pub(super) fn adopt(
         && topic.subs[key].consumers.is_empty()
         && is_replicated(&topic.state, &topic.subs[key])
         && topic.subs[key].properties(&topic.state).is_empty()
-        && properties::replaced_bytes(&topic.state, &open.subscription) == 0
+        && topic.subs[key].replaced_properties(&topic.state).is_none()
     {
         MemoryUsageByKind::properties(cost::pairs(&open.properties))
             .admit(&cx.engine.account, &topic.name)
@@ -85,7 +87,10 @@ pub(crate) fn set_properties(
     let before = MemoryUsageByKind::of(topic, &topic.subs[key]);
     let (subs, log) = topic.subscriptions(cx.commits);
     admission::change(&mut subs[key], log.state, new, &cx.engine.settings)?;
-    properties::replace(log.commits, log.state, &subs[key].name, new);
+    if let Some(cursor) = subs[key].cursor {
+        let properties = SubscriptionAttribute::Properties(Some(new.to_vec()));
+        attributes::set(log.commits, log.state, (cursor, properties));
+    }
     topic
         .footprint
         .replace(before, MemoryUsageByKind::of(topic, &topic.subs[key]));

@@ -26,9 +26,7 @@ use crate::topic::reads::PendingReadRequest;
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext, replicated_subscriptions};
 use vela_log::CursorRole;
-
-/// The topic property that marks a topic as created automatically. A topic of unknown origin does not have it.
-const AUTOMATIC: &str = "auto";
+use vela_log::attributes::TopicAttribute;
 
 /// When an unused topic is deleted.
 #[derive(Copy, Clone)]
@@ -43,7 +41,7 @@ pub(super) struct InactivityRule {
 
 /// Records that a new topic was created by its first use, and not by an admin.
 pub(crate) fn mark_automatic(topic: &mut Topic, commits: &mut CommitLog) {
-    properties::put(topic, commits, AUTOMATIC, b"1");
+    properties::put(topic, commits, TopicAttribute::IsAutomatic(true));
 }
 
 /// Returns `None` if the topic is never deleted.
@@ -129,7 +127,7 @@ pub(super) fn check_topic(
         &topic.name,
         topic.state.ledgers.ever_had_entries(),
     );
-    topic.residence.checked.is_wanted |= !topic.state.properties.contains_key(AUTOMATIC)
+    topic.residence.checked.is_wanted |= !topic.state.attributes.topic().is_automatic
         || properties::bytes(&topic.state) > 0
         || topic.terminated;
     let is_spared = topic.residence.checked.is_wanted || unclaimed_entries(topic) > 0;

@@ -8,6 +8,7 @@
 //! keeps the reader's position for a while. After a restart it knows only that it had readers.
 //! A pattern consumer that has yet to find a new topic counts as such a reader.
 
+use vela_log::attributes::TopicAttribute;
 use vela_log::{Position, TopicState};
 
 use super::retention::WORTH_FREEING;
@@ -18,9 +19,6 @@ use crate::subscription::{ORPHAN_MS, Subscription, roles};
 use crate::time::Now;
 use crate::topic::Topic;
 use crate::watch::discovery::FINDING_MS;
-
-/// The topic property that is set while the topic has readers.
-const HAS_READERS: &str = "readers";
 
 /// The readers that are expected to reconnect to a topic.
 #[derive(Default)]
@@ -37,7 +35,7 @@ pub(crate) struct AbsentReaders {
 impl AbsentReaders {
     pub(crate) fn of(state: &TopicState) -> Self {
         Self {
-            were_stored: state.properties.contains_key(HAS_READERS),
+            were_stored: state.attributes.topic().has_readers,
             ..Self::default()
         }
     }
@@ -151,12 +149,10 @@ pub(crate) fn store_presence(topic: &mut Topic, commits: &mut CommitLog, now: No
     let is_read =
         of(topic).next().is_some() || topic.absent_readers.returning(commits, now).is_some();
     // A reader must not have to wait for a log that cannot be written.
-    if is_read != topic.state.properties.contains_key(HAS_READERS)
-        && topic.is_persistent()
-        && !commits.is_stuck()
-    {
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, HAS_READERS, if is_read { b"1" } else { b"" });
+    if topic.is_persistent() && !commits.is_stuck() {
+        topic
+            .state
+            .set(commits, TopicAttribute::HasReaders(is_read));
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use vela_log::TopicState;
+use vela_log::attributes::TopicAttribute;
 use vela_proto::ServerError;
 
 use super::closing::{self, ProducerCloseReason};
@@ -15,8 +16,6 @@ use crate::message::{AccessMode, OpenProducer, ProducerConsumerEvent, ProducerOr
 use crate::topic::clients::ProducerOrConsumerHandle;
 use crate::topic::{Topic, TopicContext};
 
-/// The topic property that holds the epoch, in decimal, as Pulsar names it.
-const EPOCH: &str = "pulsar.topic.epoch";
 /// Maximum number of producers that may wait for exclusive access to one topic; more are refused.
 pub(super) const MAX_QUEUED: usize = 1000;
 
@@ -56,11 +55,8 @@ pub(super) enum ProducerAccessDecision {
 
 impl ProducerAccessState {
     pub(crate) fn new(state: &TopicState) -> Self {
-        let epoch = state.properties.get(EPOCH);
         ProducerAccessState {
-            epoch: epoch
-                .and_then(|value| std::str::from_utf8(value).ok())
-                .and_then(|value| value.parse().ok()),
+            epoch: state.attributes.topic().epoch,
             ..ProducerAccessState::default()
         }
     }
@@ -167,8 +163,7 @@ pub(super) fn begin_epoch(topic: &mut Topic, commits: &mut CommitLog, epoch: u64
 
 fn store_epoch(topic: &mut Topic, commits: &mut CommitLog, epoch: u64) {
     if topic.access.epoch.replace(epoch) != Some(epoch) && topic.is_persistent() {
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, EPOCH, epoch.to_string().as_bytes());
+        topic.state.set(commits, TopicAttribute::Epoch(Some(epoch)));
     }
 }
 

@@ -18,11 +18,12 @@ use std::ops::RangeInclusive;
 
 use vela_base::invariant::broken;
 use vela_codec::entry::Entry;
+use vela_log::attributes::ProducerAttribute::{Floor, HasEnded};
 use vela_log::{DedupProducerId, LogRecord, Position, ProducerDedupState};
 
 use super::closing::{self, ProducerCloseReason};
 use super::{chunk_mark, heritage, overlap, overtaking, seen_ids};
-use crate::commit::CommitLog;
+use crate::commit::{CommitLog, attributes};
 use crate::discards::Discard;
 use crate::keys::ProducerKey;
 use crate::lapses::DroppedGuaranteeReason;
@@ -170,7 +171,7 @@ pub(super) fn move_floor(
     to: Option<i64>,
 ) {
     if std::mem::replace(&mut topic.producers[key].floor, to) != to {
-        overtaking::set_floor(topic, commits, id, to);
+        topic.state.set(commits, (id, Floor(to)));
     }
 }
 
@@ -218,7 +219,7 @@ pub(super) fn register(
     let (settings, commits) = (&cx.engine.settings, &mut *cx.commits);
     if let Some(id) = topic.state.sequences.find(name) {
         topic.inactive_producers.take(commits, &mut topic.state, id);
-        heritage::forget_end(topic, commits, id);
+        topic.state.set(commits, (id, HasEnded(false)));
         return Some(id);
     }
     let max = settings.broker_deduplication_max_number_of_producers;
@@ -261,16 +262,8 @@ fn forget(
     topic
         .inactive_producers
         .take(commits, &mut topic.state, producer);
-    heritage::forget(topic, commits, producer);
-    chunk_mark::forget(topic, commits, producer);
-    overtaking::forget(topic, commits, producer);
-    seen_ids::take(topic, commits, producer);
     let state = topic.state.change(&mut commits.checkpoint);
-    let gone = state.sequences.close(producer)?;
-    commits.append(&LogRecord::SequenceClosed {
-        topic: state.id,
-        producer,
-    });
+    let gone = attributes::close_producer(commits, state, producer)?;
     topic
         .footprint
         .remove(MemoryUsageByKind::producer_name(&gone.name));
@@ -328,12 +321,9 @@ pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
             forget(topic, cx.commits, id);
         }
     }
-    topic.inactive_producers.load(
-        cx.commits,
-        &mut topic.state,
-        &cx.engine.settings.cluster_name,
-        cx.now.ms,
-    );
+    topic
+        .inactive_producers
+        .load(&topic.state, &cx.engine.settings.cluster_name, cx.now.ms);
     if topic.inactive_producers.first().is_some() {
         set_timer(topic, cx);
     }
@@ -348,7 +338,8 @@ pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
                 .map(|id| seen_ids::take(topic, cx.commits, id))
                 .unwrap_or_default();
         }
-        topic.producers[key].floor = sequence.and_then(|id| overtaking::floor(&topic.state, id));
+        topic.producers[key].floor =
+            sequence.and_then(|id| topic.state.attributes.producer(id).floor);
     }
     if on {
         // Close the producers that exceed the deduplication limit. They reconnect and are then

@@ -4,21 +4,17 @@
 //! with an initial sequence id even restarts at that id, with new messages. So sequence ids are
 //! passed on only for producers that have *ended* with CLOSE_PRODUCER.
 
+use vela_log::attributes::ProducerAttribute::{HasEnded, Inherited};
 use vela_log::sequences::DedupProducerId;
 
 use super::{access, dedup};
 use crate::admin::diagnosis::without_segment;
 use crate::admin::{AdminResponder, AdminResponse, ParentTopicSegmentState};
-use crate::commit::CommitLog;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum bytes of producer names in one response that passes producer state to a child segment of
 /// a scalable topic. The remaining names follow on further pages.
 const PAGE_BYTES: usize = 32 << 10;
-
-fn ended_key(id: DedupProducerId) -> String {
-    format!("ended/{id}")
-}
 
 /// Returns the application's name for a producer on a scalable topic's segment, without the segment
 /// suffix that the client adds.
@@ -27,24 +23,14 @@ fn own_name<'a>(topic: &Topic, name: &'a str) -> Option<&'a str> {
 }
 
 fn has_ended(topic: &Topic, id: DedupProducerId) -> bool {
-    topic.state.properties.contains_key(&ended_key(id))
+    topic.state.attributes.producer(id).has_ended
 }
 
 /// Records that a client has closed its producer. Ignored on a sealed segment of a scalable topic,
 /// where clients close producers only to continue on the child segments.
 pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: DedupProducerId) {
     if topic.name.segment().is_some() && topic.state.terminated.is_none() {
-        let state = topic.state.change(&mut cx.commits.checkpoint);
-        cx.commits.set_property(state, &ended_key(id), b"1");
-    }
-}
-
-/// Clears the record that a producer was closed with CLOSE_PRODUCER, because it has reconnected or
-/// its state is dropped.
-pub(super) fn forget_end(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
-    if topic.name.segment().is_some() && has_ended(topic, id) {
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, &ended_key(id), &[]);
+        topic.state.set(cx.commits, (id, HasEnded(true)));
     }
 }
 
@@ -100,9 +86,7 @@ pub(crate) fn inherit(
             break;
         };
         if let Some(id) = dedup::register(topic, cx, &name) {
-            let state = topic.state.change(&mut cx.commits.checkpoint);
-            cx.commits
-                .set_property(state, &inherited_key(id), &highest.to_le_bytes());
+            topic.state.set(cx.commits, (id, Inherited(Some(highest))));
             dedup::mark_inactive(topic, cx, id);
             note_end(topic, cx, id);
         }
@@ -110,36 +94,10 @@ pub(crate) fn inherit(
     topic.answer_after_commit(cx, responder, AdminResponse::Done);
 }
 
-fn inherited_key(id: DedupProducerId) -> String {
-    format!("inherited/{id}")
-}
-
 /// Returns a producer's highest sequence id in this topic, or else the one inherited from ancestor
 /// segments of a scalable topic, or -1 if there is none.
 #[inline]
 pub(super) fn highest(topic: &Topic, id: DedupProducerId) -> i64 {
     let own = topic.state.sequences.highest(id).filter(|it| *it >= 0);
-    own.unwrap_or_else(|| inherited(topic, id).unwrap_or(-1))
-}
-
-#[cold]
-fn inherited(topic: &Topic, id: DedupProducerId) -> Option<i64> {
-    topic.name.segment()?;
-    Some(i64::from_le_bytes(
-        *topic
-            .state
-            .properties
-            .get(&inherited_key(id))?
-            .first_chunk()?,
-    ))
-}
-
-/// Drops the state that a producer inherited from a scalable topic's parent segment, when
-/// deduplication forgets the producer.
-pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
-    forget_end(topic, commits, id);
-    if inherited(topic, id).is_some() {
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, &inherited_key(id), &[]);
-    }
+    (own.or_else(|| topic.state.attributes.producer(id).inherited)).unwrap_or(-1)
 }

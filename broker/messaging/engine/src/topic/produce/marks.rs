@@ -1,14 +1,15 @@
 //! Replication marks: which entries a topic has stored from each Vela cluster that replicates to
 //! it.
 //!
-//! A mark is a list of ranges of source entries ([`ReplicatedSourceEntryRange`]s), stored in a topic property. The end of
+//! A mark is a list of ranges of source entries ([`SourceRun`]s), stored in an attribute. The end of
 //! the last range is stored like a producer's sequence id, so it is committed together with its
 //! entry. Unlike deduplication state, a mark is kept regardless of policies, for the lifetime of
 //! the topic.
 
-use bytes::{Buf, BufMut};
 use vela_base::format::Feature;
 use vela_codec::replication::{is_same_topic, opened_ms};
+use vela_log::attributes::ProducerAttribute::{IsRefilled, Runs};
+use vela_log::attributes::SourceRun;
 use vela_log::{DedupProducerId, MARK_PREFIX, Position, TopicState};
 use vela_proto::ServerError;
 
@@ -27,67 +28,39 @@ use crate::topic::{Topic, TopicContext};
 /// cluster. Beyond this the oldest range is dropped, and entries before the remaining ranges are
 /// stored again if they are resent.
 pub const RUNS_MAX: usize = 16;
-const RUN_BYTES: usize = 32;
-/// The memory charged for the topic property that records the entries stored from one source
+/// The memory charged for the attribute that records the entries stored from one source
 /// cluster, in bytes.
-pub(crate) const COST: u64 = cost::ITEM + (RUNS_MAX * RUN_BYTES) as u64;
+pub(crate) const COST: u64 = cost::ITEM + (RUNS_MAX * size_of::<SourceRun>()) as u64;
 
-/// A range of one ledger in the source cluster, from which all entries that are to be replicated
-/// have been stored here.
-#[derive(Copy, Clone)]
-struct ReplicatedSourceEntryRange {
-    /// The source ledger's [stamp](vela_codec::replication) (topic creation and ledger opening
-    /// times), which distinguishes it from other ledgers with the same id.
-    stamp: u64,
-    first: Position,
-    /// The id of the last stored entry; less than that of `first` if the range is empty.
-    last: i64,
+fn is_of(run: &SourceRun, source: Position, stamp: u64) -> bool {
+    (run.first.ledger, run.stamp) == (source.ledger, stamp)
 }
 
-impl ReplicatedSourceEntryRange {
-    fn is_of(&self, source: Position, stamp: u64) -> bool {
-        (self.first.ledger, self.stamp) == (source.ledger, stamp)
-    }
+fn contains(run: &SourceRun, source: Position, stamp: u64) -> bool {
+    is_of(run, source, stamp) && (run.first.entry..=run.last).contains(&source.entry)
+}
 
-    fn contains(&self, source: Position, stamp: u64) -> bool {
-        self.is_of(source, stamp) && (self.first.entry..=self.last).contains(&source.entry)
-    }
+fn ends_just_before(run: &SourceRun, source: Position, stamp: u64) -> bool {
+    is_of(run, source, stamp) && run.last == source.entry - 1
+}
 
-    fn ends_just_before(&self, source: Position, stamp: u64) -> bool {
-        self.is_of(source, stamp) && self.last == source.entry - 1
-    }
-
-    /// Returns whether a replicated entry appears to precede this range of stored entries in the
-    /// same source topic. This is the only check that relies on the source cluster's clock.
-    fn follows(&self, source: Position, stamp: u64) -> bool {
-        let is_older = source.ledger < self.first.ledger
-            && is_same_topic(stamp, self.stamp)
-            && opened_ms(stamp) <= opened_ms(self.stamp);
-        is_older || (self.is_of(source, stamp) && source < self.first)
-    }
+/// Returns whether a replicated entry appears to precede a range of stored entries in the same
+/// source topic. This is the only check that relies on the source cluster's clock.
+fn follows(run: &SourceRun, source: Position, stamp: u64) -> bool {
+    let is_older = source.ledger < run.first.ledger
+        && is_same_topic(stamp, run.stamp)
+        && opened_ms(stamp) <= opened_ms(run.stamp);
+    is_older || (is_of(run, source, stamp) && source < run.first)
 }
 
 /// The ranges of source entries that are stored from one cluster. The last range is the one being
 /// extended.
-struct ReplicatedSourceEntryRanges(Vec<ReplicatedSourceEntryRange>);
-
-fn property(id: DedupProducerId) -> String {
-    format!("runs/{id}")
-}
+struct ReplicatedSourceEntryRanges(Vec<SourceRun>);
 
 impl ReplicatedSourceEntryRanges {
     fn of(state: &TopicState, id: DedupProducerId) -> Self {
-        let stored = state.properties.get(&property(id));
-        let stored = stored.map(Vec::as_slice).unwrap_or_default();
-        let (runs, _) = stored.as_chunks::<RUN_BYTES>();
-        let mut runs = Vec::from_iter(runs.iter().map(|run| {
-            let mut run = run.as_slice();
-            ReplicatedSourceEntryRange {
-                stamp: run.get_u64_le(),
-                first: Position::new(run.get_i64_le(), run.get_i64_le()),
-                last: run.get_i64_le(),
-            }
-        }));
+        let runs = state.attributes.producer(id).runs.clone();
+        let mut runs = runs.unwrap_or_default();
         if let Some((run, end)) = runs.last_mut().zip(state.sequences.source_position(id)) {
             run.last = run.last.max(end.entry);
         }
@@ -95,18 +68,11 @@ impl ReplicatedSourceEntryRanges {
     }
 
     fn save(&self, topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
-        let mut value = Vec::new();
-        for run in &self.0 {
-            value.put_u64_le(run.stamp);
-            value.put_i64_le(run.first.ledger);
-            value.put_i64_le(run.first.entry);
-            value.put_i64_le(run.last);
-        }
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, &property(id), &value);
+        let runs = (!self.0.is_empty()).then(|| self.0.clone());
+        topic.state.set(commits, (id, Runs(runs)));
     }
 
-    fn oldest_if_full(&self) -> Option<(usize, &ReplicatedSourceEntryRange)> {
+    fn oldest_if_full(&self) -> Option<(usize, &SourceRun)> {
         let runs = (self.0.len() >= RUNS_MAX).then(|| self.0.iter().enumerate())?;
         runs.min_by_key(|(_, run)| (opened_ms(run.stamp), run.first))
     }
@@ -117,7 +83,7 @@ impl ReplicatedSourceEntryRanges {
         if let Some(index) = self
             .0
             .iter()
-            .position(|it| it.ends_just_before(first, stamp))
+            .position(|it| ends_just_before(it, first, stamp))
         {
             let run = self.0.remove(index);
             return self.0.push(run);
@@ -126,8 +92,7 @@ impl ReplicatedSourceEntryRanges {
             self.0.remove(index);
         }
         let last = first.entry - 1;
-        self.0
-            .push(ReplicatedSourceEntryRange { stamp, first, last });
+        self.0.push(SourceRun { stamp, first, last });
     }
 }
 
@@ -162,11 +127,7 @@ pub(crate) fn ends(state: &TopicState) -> impl Iterator<Item = (&str, Position, 
 /// Returns whether a cluster's replicated entries have arrived in source order. Resending entries
 /// that this cluster had lost breaks that order.
 pub(crate) fn is_in_order(state: &TopicState, cluster: &str) -> bool {
-    !all(state).any(|(name, id)| name == cluster && state.properties.contains_key(&refilled(id)))
-}
-
-fn refilled(id: DedupProducerId) -> String {
-    format!("refilled/{id}")
+    !all(state).any(|(name, id)| name == cluster && state.attributes.producer(id).is_refilled)
 }
 
 /// Finds or creates the record of the entries stored from a remote replicator (its replication
@@ -209,19 +170,19 @@ pub(super) fn judge(
         ReplicatedSourceEntryRanges::of(&topic.state, id),
         &mut topic.producers[producer],
     );
-    if mark.0.iter().any(|run| run.contains(source, stamp)) {
+    if mark.0.iter().any(|run| contains(run, source, stamp)) {
         return Ok(DedupDecision::Duplicate);
     }
     // Replication may have been disabled while the replicator was disconnected, so its new producer
     // continues a range of stored source entries only without a gap.
     let continues = mark.0.last().is_some_and(|run| match producer.has_run {
-        true => run.is_of(source, stamp) && run.last < source.entry,
-        false => run.ends_just_before(source, stamp),
+        true => is_of(run, source, stamp) && run.last < source.entry,
+        false => ends_just_before(run, source, stamp),
     });
     if !continues
         && mark
             .oldest_if_full()
-            .is_some_and(|(_, run)| run.follows(source, stamp))
+            .is_some_and(|(_, run)| follows(run, source, stamp))
     {
         let subject = format_args!("{source} from {} to {}", producer.name, topic.name);
         let lapses = &mut cx.engine.counters.lapses;
@@ -229,9 +190,8 @@ pub(super) fn judge(
     }
     producer.has_run = true;
     if !continues {
-        if mark.0.iter().any(|run| run.follows(source, stamp)) {
-            let state = topic.state.change(&mut cx.commits.checkpoint);
-            cx.commits.set_property(state, &refilled(id), &[1]);
+        if mark.0.iter().any(|run| follows(run, source, stamp)) {
+            topic.state.set(cx.commits, (id, IsRefilled(true)));
         }
         // This order of writes ensures that a crash neither loses the end of the old range of
         // source entries nor attributes it to the new range.

@@ -454,7 +454,7 @@ impl Topic {
             has_run: false,
             withheld: Vec::new(),
             sequence,
-            floor: own.and_then(|id| overtaking::floor(&self.state, id)),
+            floor: own.and_then(|id| self.state.attributes.producer(id).floor),
             open,
         });
         self.producer_names.insert(name, key);

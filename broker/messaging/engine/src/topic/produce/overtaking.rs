@@ -7,6 +7,7 @@
 //! delayed messages are compared with the highest delayed one.
 
 use vela_codec::entry::Entry;
+use vela_log::attributes::ProducerAttribute::LastDelayed;
 use vela_log::{DedupProducerId, TopicState};
 
 use super::dedup::{self, DedupDecision, PENDING_IDS};
@@ -14,46 +15,6 @@ use crate::commit::CommitLog;
 use crate::message::{PublishRequest, SendPayloadKind};
 use crate::subscription::content::delivery_time;
 use crate::topic::Topic;
-
-const FLOOR: &str = "overtaken";
-const DELAYED: &str = "last-delayed";
-
-fn get(state: &TopicState, kind: &str, id: DedupProducerId) -> Option<i64> {
-    let value = state.properties.get(&format!("{kind}/{id}"))?;
-    Some(i64::from_le_bytes(*value.first_chunk()?))
-}
-
-fn set(
-    topic: &mut Topic,
-    commits: &mut CommitLog,
-    kind: &str,
-    id: DedupProducerId,
-    to: Option<i64>,
-) {
-    if get(&topic.state, kind, id) != to {
-        let value = to.map(|it| it.to_le_bytes().to_vec()).unwrap_or_default();
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, &format!("{kind}/{id}"), &value);
-    }
-}
-
-pub(super) fn floor(state: &TopicState, id: DedupProducerId) -> Option<i64> {
-    get(state, FLOOR, id)
-}
-
-pub(super) fn set_floor(
-    topic: &mut Topic,
-    commits: &mut CommitLog,
-    id: DedupProducerId,
-    to: Option<i64>,
-) {
-    set(topic, commits, FLOOR, id, to);
-}
-
-pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: DedupProducerId) {
-    set(topic, commits, FLOOR, id, None);
-    set(topic, commits, DELAYED, id, None);
-}
 
 /// Whether a message is delayed or names its replication clusters. The Go client sends both kinds
 /// outside its open batch; the C++ client batches the latter.
@@ -82,7 +43,7 @@ pub(super) fn is_late(
     known: i64,
     publish: &PublishRequest,
 ) -> bool {
-    delayed_id(publish).filter(|it| *it < known) > get(state, DELAYED, id)
+    delayed_id(publish).filter(|it| *it < known) > state.attributes.producer(id).last_delayed
 }
 
 /// Records the sequence id of a stored SEND from the Go client if it is a delayed message.
@@ -93,8 +54,8 @@ pub(super) fn note_delayed(
     publish: &PublishRequest,
 ) {
     if let Some(delayed) = delayed_id(publish) {
-        let highest = get(&topic.state, DELAYED, id).max(Some(delayed));
-        set(topic, commits, DELAYED, id, highest);
+        let highest = (topic.state.attributes.producer(id).last_delayed).max(Some(delayed));
+        topic.state.set(commits, (id, LastDelayed(highest)));
     }
 }
 

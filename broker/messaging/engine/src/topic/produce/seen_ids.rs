@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use vela_codec::batch::all_sequence_ids;
 use vela_log::DedupProducerId;
+use vela_log::attributes::ProducerAttribute::Skipped;
+use vela_log::attributes::SkippedIds;
 
 use super::dedup::DedupDecision;
 use super::{Producer, heritage, overlap};
@@ -32,10 +34,6 @@ pub(super) struct SeenSequenceIds {
     /// Whether a single message has arrived with a previously skipped sequence id, so that the
     /// other skipped ids are likely to arrive too.
     sends_late: bool,
-}
-
-fn property(id: DedupProducerId) -> String {
-    format!("seen/{id}")
 }
 
 impl SeenSequenceIds {
@@ -137,34 +135,17 @@ pub(super) fn review(
     judgment
 }
 
-/// Loads a producer's skipped sequence ids and removes them from the topic's properties, where they
+/// Loads a producer's skipped sequence ids and removes them from its attributes, where they
 /// would become outdated.
 pub(super) fn take(
     topic: &mut Topic,
     commits: &mut CommitLog,
     id: DedupProducerId,
 ) -> SeenSequenceIds {
-    let stored = topic
-        .state
-        .properties
-        .get(&property(id))
-        .map_or(&[][..], Vec::as_slice);
-    let mut numbers = stored
-        .as_chunks()
-        .0
-        .iter()
-        .map(|it| i64::from_le_bytes(*it));
-    let highest = numbers
-        .next()
-        .unwrap_or(-1)
-        .max(heritage::highest(topic, id));
-    let gaps = Vec::from_iter(std::iter::from_fn(|| {
-        Some(numbers.next()?..numbers.next()?)
-    }));
-    if !stored.is_empty() {
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(state, &property(id), &[]);
-    }
+    let stored = topic.state.attributes.producer(id).skipped.as_ref();
+    let highest = (stored.map_or(-1, |it| it.highest)).max(heritage::highest(topic, id));
+    let gaps = Vec::from_iter(stored.iter().flat_map(|it| &it.gaps).map(|it| it.0..it.1));
+    topic.state.set(commits, (id, Skipped(None)));
     SeenSequenceIds {
         highest,
         reorders: !gaps.is_empty(),
@@ -186,16 +167,12 @@ pub(super) fn store(
         .gaps
         .iter()
         .filter(|_| may_reorder(producer))
-        .flat_map(|it| [it.start, it.end]);
-    let numbers = Vec::from_iter([producer.seen.highest].into_iter().chain(gaps));
+        .map(|it| (it.start, it.end));
+    let (highest, gaps) = (producer.seen.highest, Vec::from_iter(gaps));
     if producer.open.replicator.is_none()
-        && (numbers.len() > 1 || producer.seen.highest > heritage::highest(topic, id))
+        && (!gaps.is_empty() || highest > heritage::highest(topic, id))
     {
-        let state = topic.state.change(&mut commits.checkpoint);
-        commits.set_property(
-            state,
-            &property(id),
-            &Vec::from_iter(numbers.into_iter().flat_map(i64::to_le_bytes)),
-        );
+        let skipped = SkippedIds { highest, gaps };
+        topic.state.set(commits, (id, Skipped(Some(skipped))));
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! No cursor is moved here. Each subscription and reader skips such an entry when it reaches it.
 
+use vela_log::attributes::{Attribute, TopicAttribute};
 use vela_log::given_up::{self, GIVEN_UP_MAX};
-use vela_log::state::REPAIRED;
-use vela_log::{LogEntryReadResult, LogRecord, SequentialReadHint};
+use vela_log::{LogEntryReadResult, SequentialReadHint};
 
 use super::{AdminReadRequest, PendingReadRequest, PendingReadStatus, READS_PER_ROUND};
 use crate::admin::{
@@ -145,18 +145,14 @@ impl UnreadableEntryScanStep {
             };
             return;
         };
-        let (id, state) = (state.id, state.change(&mut commits.checkpoint));
-        let properties = [(given_up::PROPERTY, &value[..]), (REPAIRED, b"1")];
-        properties
-            .iter()
-            .for_each(|(key, value)| state.set_property(key, value));
-        for (key, value) in properties {
-            commits.append(&LogRecord::TopicProperty {
-                topic: id,
-                key,
-                value,
-            });
-        }
+        let (state, format) = (state.change(&mut commits.checkpoint), commits.log.format());
+        let changes = [value.into(), TopicAttribute::IsRepaired(true).into()];
+        let records = changes.map(|it: Attribute| {
+            let record = it.to_record(state, format);
+            state.set(it);
+            record
+        });
+        (records.iter().flatten()).for_each(|it| commits.append(&it.as_record()));
         for (first, last) in self.found.runs.iter().map(|run| (run.start(), run.end())) {
             tracing::warn!(topic = %topic.name, in_view, %first, %last, "unreadable entries are given up");
         }

@@ -5,7 +5,7 @@
 use std::task::{Poll, ready};
 
 use vela_log::Position;
-use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
+use vela_log::attributes::TopicAttribute::Unsettled;
 
 use super::controller::{ReplicatedSubsController, next_marker};
 use super::marker::ReplicatedSubMarker;
@@ -23,7 +23,7 @@ const SHARED_MAX: usize = 512;
 /// Schedules a resend of the acknowledgments that had not been replicated when the topic was
 /// unloaded.
 pub(super) fn recover(this: &mut ReplicatedSubsController, topic: &Topic) {
-    if let Some(after) = position_property(&topic.state, UNSETTLED_PROPERTY) {
+    if let Some(after) = topic.state.attributes.topic().unsettled {
         let members = this.members.iter().filter(|it| it.1.replicated);
         members.for_each(|(key, _)| this.outbox.repeat(*key, after));
     }
@@ -88,9 +88,9 @@ fn release(
         .into_iter()
         .chain(this.stored.inbox.map(|it| it.0))
         .min();
-    if after != position_property(&topic.state, UNSETTLED_PROPERTY) {
+    if after != topic.state.attributes.topic().unsettled {
         this.save(topic, cx);
-        this.store.set_unsettled(topic, cx.commits, after);
+        topic.state.set(cx.commits, Unsettled(after));
         topic.trim(cx.commits, cx.now);
     }
     after

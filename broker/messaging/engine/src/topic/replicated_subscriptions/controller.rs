@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
-use vela_log::replicators::{UNSETTLED_PROPERTY, position_property};
+use vela_log::attributes::TopicAttribute::Unsettled;
 use vela_log::{CursorId, Position};
 
 use super::export::ReplicatedAckSendQueue;
@@ -14,7 +14,7 @@ use super::marker::ReplicatedSubMarker;
 use super::origins::SourceClusterPositionCache;
 use super::round::{SnapshotExchangeState, SnapshotRequestId};
 use super::snapshots::ReplicatedSubSnapshots;
-use super::store::{self, ReplicatedSubsStore};
+use super::store::{self, Key, ReplicatedSubsStore};
 use crate::keys::SubscriptionKey;
 use crate::limits::RunningJobGuard;
 use crate::subscription::roles;
@@ -157,19 +157,21 @@ impl ReplicatedSubsController {
             ReplicatedSubsStore::new(topic, &cx.engine.account),
             BTreeMap::new(),
         );
-        for member in store::all::<ReplicatedSubState>(&topic.state, store::MEMBERS) {
+        for member in store::read_all::<ReplicatedSubState>(store::members(&topic.state)) {
             let cursor = topic.state.cursors.get(&member.cursor);
             match cursor.and_then(|it| topic.sub_names.get(&it.name)).copied() {
                 Some(key) => _ = members.insert(key, member),
-                None => store.remove(topic, cx.commits, &store::member_key(member.cursor)),
+                None => store.remove(topic, cx.commits, Key::Member(member.cursor)),
             }
         }
         ReplicatedSubsController {
             store,
-            stored: store::get(&topic.state, store::TOPIC).unwrap_or_default(),
+            stored: store::get(&topic.state, Key::Topic).unwrap_or_default(),
             following: members.keys().copied().collect(),
             members,
-            snapshots: ReplicatedSubSnapshots::new(store::all(&topic.state, store::SNAPSHOTS)),
+            snapshots: ReplicatedSubSnapshots::new(store::read_all(
+                topic.state.attributes.topic().snapshots.values(),
+            )),
             waiting: None,
             has_unannounced: true,
             announce_at: None,
@@ -185,15 +187,14 @@ impl ReplicatedSubsController {
     }
 
     pub(super) fn save(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) {
-        self.store
-            .put(topic, cx.commits, store::TOPIC, &self.stored);
+        self.store.put(topic, cx.commits, Key::Topic, &self.stored);
     }
 
     /// Retains the entries after a position until their acknowledgments have been sent to other
     /// clusters or applied here.
     pub(super) fn hold(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>, after: Position) {
-        if position_property(&topic.state, UNSETTLED_PROPERTY).is_none_or(|it| after < it) {
-            self.store.set_unsettled(topic, cx.commits, Some(after));
+        if (topic.state.attributes.topic().unsettled).is_none_or(|it| after < it) {
+            topic.state.set(cx.commits, Unsettled(Some(after)));
         }
     }
 
@@ -219,21 +220,18 @@ impl ReplicatedSubsController {
             member.cursor = cursor;
             change(member);
             self.store
-                .put(topic, cx.commits, &store::member_key(cursor), &*member);
+                .put(topic, cx.commits, Key::Member(cursor), &*member);
         }
     }
 
     /// Drops the replication state of deleted subscriptions. Until this runs, their handles resolve
     /// to nothing.
-    pub(super) fn forget_deleted(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) {
-        self.members.retain(|key, member| {
-            let exists = topic.subs.find(*key).is_some();
-            if !exists {
-                self.store
-                    .remove(topic, cx.commits, &store::member_key(member.cursor));
-            }
-            exists
-        });
+    pub(super) fn forget_deleted(&mut self, topic: &Topic) {
+        let before = self.members.len();
+        (self.members).retain(|key, _| topic.subs.find(*key).is_some());
+        if self.members.len() < before {
+            self.store.recount(&topic.state);
+        }
     }
 
     pub(super) fn drop_snapshots(
@@ -243,8 +241,7 @@ impl ReplicatedSubsController {
         through: Position,
     ) {
         for local in self.snapshots.remove_through(through) {
-            self.store
-                .remove(topic, cx.commits, &store::snapshot_key(local));
+            self.store.remove(topic, cx.commits, Key::Snapshot(local));
         }
     }
 

@@ -123,7 +123,7 @@ fn complete(
         asked_ms: this.stored.request.wall_ms,
     };
     this.store
-        .put(topic, cx.commits, &store::snapshot_key(local), &snapshot);
+        .put(topic, cx.commits, store::Key::Snapshot(local), &snapshot);
     this.snapshots.push(snapshot);
     this.stored.round = None;
     this.save(topic, cx);
@@ -138,7 +138,7 @@ fn complete(
             .thin(&cursors, &topic.state.ledgers, has_memory)
         {
             this.store
-                .remove(topic, cx.commits, &store::snapshot_key(local));
+                .remove(topic, cx.commits, store::Key::Snapshot(local));
         }
     }
 }

@@ -145,7 +145,7 @@ fn find_or_create(
     this.store.put(
         topic,
         cx.commits,
-        &super::store::member_key(member.cursor),
+        super::store::Key::Member(member.cursor),
         &member,
     );
     Ok(topic.create_durable(cx, name, Position::EARLIEST, &[]))

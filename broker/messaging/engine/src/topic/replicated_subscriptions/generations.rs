@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::controller::{ReplicatedSubState, ReplicatedSubsController};
 use super::marker::ReplicatedSubUpdate;
 use super::ranges::ReplicatedAckKind;
-use super::store::{self, TOMBSTONES};
+use super::store::{self, Key};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
 
@@ -27,10 +27,6 @@ struct SubscriptionTombstone {
     name: String,
     generation: u64,
     deleted_ms: u64,
-}
-
-fn property(name: &str) -> String {
-    format!("{TOMBSTONES}{name}")
 }
 
 /// Writes the tombstone (deletion record) of a replicated subscription that is about to be deleted.
@@ -53,15 +49,17 @@ pub(super) fn bury(
         deleted_ms: cx.now.wall_ms,
     };
     this.store
-        .put(topic, cx.commits, &property(&new.name), &new);
-    let all = store::all::<SubscriptionTombstone>(&topic.state, TOMBSTONES);
+        .put(topic, cx.commits, Key::Tombstone(&new.name), &new);
+    let all = store::read_all::<SubscriptionTombstone>(
+        topic.state.attributes.topic().tombstones.values(),
+    );
     if all.len() > TOMBSTONES_MAX
         && let Some(oldest) = all.iter().min_by_key(|it| it.deleted_ms)
     {
         this.stored.lacks_tombstones = true;
         this.save(topic, cx);
         this.store
-            .remove(topic, cx.commits, &property(&oldest.name));
+            .remove(topic, cx.commits, Key::Tombstone(&oldest.name));
     }
 }
 
@@ -74,7 +72,7 @@ pub(super) fn begin(
     key: SubscriptionKey,
 ) {
     let before =
-        store::get::<SubscriptionTombstone>(&topic.state, &property(&topic.subs[key].name));
+        store::get::<SubscriptionTombstone>(&topic.state, Key::Tombstone(&topic.subs[key].name));
     let is_successor = before.is_some() || this.stored.lacks_tombstones;
     let first = before.map_or(0, |it| it.generation.saturating_add(1));
     let (end, wall_ms) = (topic.state.ledgers.end(), cx.now.wall_ms);
@@ -116,15 +114,14 @@ pub(super) fn is_buried(topic: &Topic, update: &ReplicatedSubUpdate) -> bool {
         .acks
         .as_ref()
         .is_some_and(|it| it.kind() == ReplicatedAckKind::Fresh);
-    store::get::<SubscriptionTombstone>(&topic.state, &property(&update.subscription)).is_some_and(
-        |it| match update.generation {
+    store::get::<SubscriptionTombstone>(&topic.state, Key::Tombstone(&update.subscription))
+        .is_some_and(|it| match update.generation {
             None => update.published_ms < it.deleted_ms,
             Some(generation) => {
                 (generation <= it.generation || generation < it.deleted_ms)
                     && !(is_consumed && update.published_ms > it.deleted_ms + IN_USE_MS)
             }
-        },
-    )
+        })
 }
 
 /// Returns whether another cluster's update refers to a deleted subscription of the same name.

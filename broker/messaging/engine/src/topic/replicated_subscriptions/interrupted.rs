@@ -11,7 +11,7 @@ use vela_codec::entry::Entry;
 use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
-use super::store::{self, INTERRUPTED};
+use super::store::{self, Key};
 use crate::lapses::DroppedGuaranteeReason;
 use crate::murmur::murmur3;
 use crate::subscription::Subscription;
@@ -77,12 +77,10 @@ fn rejecting(
 
 pub(super) type PartialChunkedMessageList = BTreeMap<u32, PartialChunkedMessage>;
 
-fn property(id: u32) -> String {
-    format!("{INTERRUPTED}{id}")
-}
-
 pub(super) fn load(topic: &Topic) -> PartialChunkedMessageList {
-    let all = store::all::<PartialChunkedMessage>(&topic.state, INTERRUPTED);
+    let all = store::read_all::<PartialChunkedMessage>(
+        topic.state.attributes.topic().interrupted.values(),
+    );
     all.into_iter().map(|it| (it.id, it)).collect()
 }
 
@@ -137,7 +135,7 @@ pub(super) fn arrived(
             .filter(|it| !message.rejected_by.contains(it));
         message.given_up_by = given_up.collect();
         if message.given_up_by.is_empty() {
-            return this.store.remove(topic, cx.commits, &property(id));
+            return this.store.remove(topic, cx.commits, Key::Interrupted(id));
         }
     }
     let is_full = message.stretches.len() >= STRETCHES_MAX;
@@ -145,7 +143,8 @@ pub(super) fn arrived(
         Some((_, last)) if is_full || *last == at.before() => *last = at,
         _ => message.stretches.push((at, at)),
     }
-    this.store.put(topic, cx.commits, &property(id), &message);
+    this.store
+        .put(topic, cx.commits, Key::Interrupted(id), &message);
     this.interrupted.insert(id, message);
 }
 
@@ -162,7 +161,7 @@ pub(super) fn forget_trimmed(
         it.stretches.last().map(|it| it.1) <= trimmed && (is_crowded || !it.given_up_by.is_empty())
     };
     for (id, _) in this.interrupted.extract_if(.., is_gone) {
-        this.store.remove(topic, cx.commits, &property(id));
+        this.store.remove(topic, cx.commits, Key::Interrupted(id));
     }
 }
 

@@ -31,6 +31,7 @@ mod start;
 mod store;
 pub(super) mod unconsumed;
 
+use vela_log::attributes::TopicAttribute;
 use vela_log::{Position, TopicState};
 
 pub(super) use self::consumption::CursorAckSnapshot;
@@ -67,9 +68,8 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
             follow::resume(this, topic, cx);
             this.wake(topic, cx);
         });
-    } else if store::is_used(&topic.state) {
-        store::ReplicatedSubsStore::new(topic, &cx.engine.account)
-            .set_unsettled(topic, cx.commits, None);
+    } else {
+        topic.state.set(cx.commits, TopicAttribute::Unsettled(None));
     }
 }
 
@@ -92,7 +92,7 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 pub(super) fn on_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     with(topic, cx, |this, topic, cx| {
         this.has_timer = false;
-        this.forget_deleted(topic, cx);
+        this.forget_deleted(topic);
         interrupted::forget_trimmed(this, topic, cx);
         let is_settled = by_origin::end_period(this, topic, cx);
         let is_sent = lead::send_updates(this, topic, cx);
@@ -230,9 +230,8 @@ pub(super) fn may_have_messages(topic: &Topic) -> bool {
 }
 
 pub(super) fn is_replicated(state: &TopicState, sub: &Subscription) -> bool {
-    let cursor = sub.cursor.filter(|_| !state.properties.is_empty());
-    let member = cursor
-        .and_then(|cursor| store::get::<ReplicatedSubState>(state, &store::member_key(cursor)));
+    let member = (sub.cursor)
+        .and_then(|cursor| store::get::<ReplicatedSubState>(state, store::Key::Member(cursor)));
     member.is_some_and(|it| it.replicated)
 }
 

@@ -335,7 +335,8 @@ pub(super) struct SourceClusterPositionCache {
 
 impl SourceClusterPositionCache {
     pub(super) fn load(topic: &Topic, account: &Account) -> Self {
-        let pages: Vec<SourceClusterPositionCachePage> = store::all(&topic.state, store::PAGES);
+        let pages: Vec<SourceClusterPositionCachePage> =
+            store::read_all(topic.state.attributes.topic().origins.values());
         let (owner, bytes) = (
             Owner::tenant(topic.name.tenant()),
             pages
@@ -394,7 +395,7 @@ impl SourceClusterPositionCache {
             previous.reduce_to_outline();
             match has_room {
                 true => _ = self.put(previous),
-                false => store.remove(topic, cx.commits, &store::page_key(previous.first)),
+                false => store.remove(topic, cx.commits, store::Key::Page(previous.first)),
             }
         }
         if has_room && progress.is_ready() && page.unstored >= STORE_AFTER {
@@ -404,7 +405,7 @@ impl SourceClusterPositionCache {
                 stored.reduce_to_outline();
             }
             if stored.bytes() <= STORED_BYTES {
-                store.put(topic, cx.commits, &store::page_key(first), &stored);
+                store.put(topic, cx.commits, store::Key::Page(first), &stored);
             }
         }
         let page = self.put(page);
@@ -425,7 +426,7 @@ impl SourceClusterPositionCache {
             .filter(|it| last_of_page(**it) < at)
         {
             self.take(first);
-            store.remove(topic, cx.commits, &store::page_key(first));
+            store.remove(topic, cx.commits, store::Key::Page(first));
         }
     }
 }

@@ -1,72 +1,86 @@
-//! The durable state of replicated subscriptions: JSON in properties of the topic, charged to its tenant.
+//! The durable state of replicated subscriptions: attributes of the topic, charged to its tenant.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use vela_base::invariant::broken;
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::replicators::{UNSETTLED_PROPERTY, position_value};
+use vela_log::attributes::{Attribute, Document, SubscriptionAttribute, TopicAttribute};
 use vela_log::{CursorId, Position, TopicState};
 
 use crate::commit::CommitLog;
 use crate::cost;
 use crate::topic::Topic;
+use crate::topic::replication::documents;
 
-const PREFIX: &str = "replicated/";
-pub(super) const TOPIC: &str = "replicated/topic";
-pub(super) const SNAPSHOTS: &str = "replicated/snapshot/";
-pub(super) const MEMBERS: &str = "replicated/cursor/";
-pub(super) const TOMBSTONES: &str = "replicated/deleted/";
-pub(super) const INTERRUPTED: &str = "replicated/interrupted/";
-pub(super) const PAGES: &str = "replicated/origins/";
-
-pub(super) fn page_key(first: Position) -> String {
-    format!("{PAGES}{first}")
+/// Names one document.
+#[derive(Copy, Clone)]
+pub(super) enum Key<'a> {
+    Topic,
+    Member(CursorId),
+    Snapshot(Position),
+    Tombstone(&'a str),
+    Interrupted(u32),
+    Page(Position),
 }
 
-pub(super) fn member_key(cursor: CursorId) -> String {
-    format!("{MEMBERS}{cursor}")
+impl Key<'_> {
+    fn find(self, state: &TopicState) -> Option<&Document> {
+        let topic = state.attributes.topic();
+        match self {
+            Self::Topic => topic.replicated.as_ref(),
+            Self::Member(cursor) => state.attributes.subscription(cursor).replicated.as_ref(),
+            Self::Snapshot(at) => topic.snapshots.get(&at),
+            Self::Tombstone(name) => topic.tombstones.get(name),
+            Self::Interrupted(id) => topic.interrupted.get(&id),
+            Self::Page(at) => topic.origins.get(&at),
+        }
+    }
+
+    fn with(self, document: Option<Document>) -> Attribute {
+        match self {
+            Self::Topic => TopicAttribute::Replicated(document).into(),
+            Self::Member(cursor) => (cursor, SubscriptionAttribute::Replicated(document)).into(),
+            Self::Snapshot(at) => TopicAttribute::Snapshot((at, document)).into(),
+            Self::Tombstone(name) => TopicAttribute::Tombstone((name.into(), document)).into(),
+            Self::Interrupted(id) => TopicAttribute::Interrupted((id, document)).into(),
+            Self::Page(at) => TopicAttribute::Origins((at, document)).into(),
+        }
+    }
 }
 
-pub(super) fn snapshot_key(local: Position) -> String {
-    format!("{SNAPSHOTS}{local}")
+pub(super) fn members(state: &TopicState) -> impl Iterator<Item = &Document> {
+    (state.attributes.subscriptions()).filter_map(|it| it.1.replicated.as_ref())
 }
 
-fn keys<'a>(state: &'a TopicState, prefix: &'a str) -> impl Iterator<Item = &'a String> {
-    let from = state.properties.range(prefix.to_owned()..);
-    from.map(|(key, _)| key)
-        .take_while(move |key| key.starts_with(prefix))
+fn all(state: &TopicState) -> impl Iterator<Item = &Document> {
+    let topic = state.attributes.topic();
+    (topic.replicated.iter().chain(members(state)))
+        .chain(topic.snapshots.values().chain(topic.origins.values()))
+        .chain(topic.tombstones.values().chain(topic.interrupted.values()))
 }
 
 pub(super) fn is_used(state: &TopicState) -> bool {
-    !state.properties.is_empty() && keys(state, PREFIX).next().is_some()
+    state.attributes.topic().unsettled.is_some() || all(state).next().is_some()
 }
 
-pub(super) fn get<T: DeserializeOwned>(state: &TopicState, key: &str) -> Option<T> {
-    serde_json::from_slice(state.properties.get(key)?)
-        .inspect_err(|error| {
-            tracing::error!(topic = %state.name, key, %error, "stored state of replicated subscriptions is unreadable, and ignored");
-        })
-        .ok()
+pub(super) fn get<T: DeserializeOwned>(state: &TopicState, key: Key<'_>) -> Option<T> {
+    documents::read(key.find(state)?)
 }
 
-pub(super) fn all<T: DeserializeOwned>(state: &TopicState, prefix: &str) -> Vec<T> {
-    keys(state, prefix)
-        .filter_map(|key| get(state, key))
-        .collect()
+pub(super) fn read_all<'a, T: DeserializeOwned>(all: impl Iterator<Item = &'a Document>) -> Vec<T> {
+    all.filter_map(documents::read).collect()
 }
 
-/// Returns the memory of a stored value in bytes, counted twice because it is held both as text and
-/// parsed.
-fn bytes(state: &TopicState, key: &str) -> u64 {
-    let value = state.properties.get(key);
-    value.map_or(0, |value| 2 * cost::pair(key, value.len()))
+/// Returns the memory of a stored document in bytes, counted twice because it is held both as text
+/// and parsed.
+fn bytes(document: &Document) -> u64 {
+    2 * cost::pair("", document.as_bytes().len())
 }
 
 pub(super) struct ReplicatedSubsStore(Charge);
 
 impl ReplicatedSubsStore {
     pub(super) fn new(topic: &Topic, account: &Account) -> Self {
-        let stored = keys(&topic.state, PREFIX).map(|key| bytes(&topic.state, key));
+        let stored = all(&topic.state).map(bytes);
         let owner = Owner::tenant(topic.name.tenant());
         ReplicatedSubsStore(account.charge(Kind::Acknowledgments, owner, stored.sum()))
     }
@@ -75,53 +89,38 @@ impl ReplicatedSubsStore {
         account.has_room(Kind::Acknowledgments, self.0.owner(), 1)
     }
 
-    /// Stores a value as JSON in a topic property. Writes nothing if the value is unchanged.
+    /// Stores a value. Writes nothing if it is unchanged.
     pub(super) fn put(
         &mut self,
         topic: &mut Topic,
         commits: &mut CommitLog,
-        key: &str,
+        key: Key<'_>,
         value: &impl Serialize,
     ) {
-        match serde_json::to_vec(value) {
-            Ok(value) => self.set(topic, commits, key, &value),
-            Err(error) => {
-                broken!("{key} of {} cannot be stored: {error}", topic.name);
-            }
+        if let Some(document) = documents::write(value) {
+            self.set(topic, commits, key, Some(document));
         }
     }
 
-    pub(super) fn remove(&mut self, topic: &mut Topic, commits: &mut CommitLog, key: &str) {
-        self.set(topic, commits, key, &[]);
+    pub(super) fn remove(&mut self, topic: &mut Topic, commits: &mut CommitLog, key: Key<'_>) {
+        self.set(topic, commits, key, None);
     }
 
-    pub(super) fn set_unsettled(
+    /// Updates the charge after documents have been deleted with their subscriptions.
+    pub(super) fn recount(&mut self, state: &TopicState) {
+        self.0.set(all(state).map(bytes).sum());
+    }
+
+    fn set(
         &mut self,
         topic: &mut Topic,
         commits: &mut CommitLog,
-        after: Option<Position>,
+        key: Key<'_>,
+        document: Option<Document>,
     ) {
-        self.set(
-            topic,
-            commits,
-            UNSETTLED_PROPERTY,
-            &after.map(position_value).unwrap_or_default(),
-        );
-    }
-
-    fn set(&mut self, topic: &mut Topic, commits: &mut CommitLog, key: &str, value: &[u8]) {
-        if topic
-            .state
-            .properties
-            .get(key)
-            .map(Vec::as_slice)
-            .unwrap_or_default()
-            != value
-        {
-            let others = self.0.bytes().saturating_sub(bytes(&topic.state, key));
-            let state = topic.state.change(&mut commits.checkpoint);
-            commits.set_property(state, key, value);
-            self.0.set(others + bytes(state, key));
-        }
+        let size = |state: &TopicState| key.find(state).map_or(0, bytes);
+        let others = self.0.bytes().saturating_sub(size(&topic.state));
+        topic.state.set(commits, key.with(document));
+        self.0.set(others + size(&topic.state));
     }
 }

@@ -101,7 +101,6 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         tracing::warn!(topic = %topic.name, cluster, entries, "the cluster was removed from the replication list: its backlog will not be replicated");
     }
     topic.disconnect_consumers(cx, key, None, ConsumerDisconnectReason::End);
-    super::target::forget(topic, cx, key);
     topic.delete_subscription(cx, key);
 }
 

@@ -2,6 +2,7 @@
 //! replication sender (the pump) may read.
 
 pub(crate) mod cursors;
+pub(crate) mod documents;
 pub(crate) mod reading;
 pub(crate) mod target;
 

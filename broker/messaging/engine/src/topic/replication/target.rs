@@ -1,10 +1,11 @@
 //! Compares a topic's state with that of its replication targets. Each replicator stores its
-//! knowledge of its target in a topic property.
+//! knowledge of its target in an attribute.
 
 use vela_base::format::Feature;
-use vela_log::{CursorId, Position, TopicState};
+use vela_log::attributes::SubscriptionAttribute::Target;
+use vela_log::{Position, TopicState};
 
-use super::{find, listed};
+use super::{documents, find, listed};
 use crate::EngineContext;
 use crate::admin::diagnosis::{ReplicatorWaitReason, WaitDiagnosis, WaitReason, WaitSeverity};
 use crate::admin::replication::ReplicationTargetTopicState;
@@ -27,34 +28,11 @@ pub(crate) fn is_allowed(cx: &EngineContext) -> bool {
     cx.format.unwrap_or_default().allows(Feature::RegionState)
 }
 
-fn property(cursor: CursorId) -> String {
-    format!("target/{cursor}")
-}
-
 pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
     if let (Some(replicator), Some(cursor)) = (&mut sub.replicator, sub.cursor)
-        && let Some(value) = state.properties.get(&property(cursor))
+        && let Some(stored) = &state.attributes.subscription(cursor).target
     {
-        match serde_json::from_slice(value) {
-            Ok(target) => replicator.target = target,
-            Err(error) => {
-                tracing::error!(topic = %state.name, %error, "a replicator's stored state about its target is unreadable, and is ignored")
-            }
-        }
-    }
-}
-
-fn store(topic: &mut Topic, cx: &mut TopicContext<'_>, cursor: CursorId, value: &[u8]) {
-    if topic
-        .state
-        .properties
-        .get(&property(cursor))
-        .map(Vec::as_slice)
-        .unwrap_or_default()
-        != value
-    {
-        let state = topic.state.change(&mut cx.commits.checkpoint);
-        cx.commits.set_property(state, &property(cursor), value);
+        replicator.target = documents::read(stored).unwrap_or_default();
     }
 }
 
@@ -73,16 +51,9 @@ fn change<T>(
     );
     let outcome = change(target);
     target.unstored_since = None;
-    let value = serde_json::json!(target).to_string();
-    store(topic, cx, cursor, value.as_bytes());
+    let stored = Target(Some(documents::write(target)?));
+    topic.state.set(cx.commits, (cursor, stored));
     Some(outcome)
-}
-
-/// Deletes the stored target state of a replicator that is being deleted.
-pub(super) fn forget(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
-    if let Some(cursor) = topic.subs[key].cursor {
-        store(topic, cx, cursor, &[]);
-    }
 }
 
 /// Persists the position that the target has confirmed if that is due, or else sets the
