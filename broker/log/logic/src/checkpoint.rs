@@ -43,6 +43,9 @@ pub(crate) const VERSION_2: u32 = 2;
 /// The first checkpoint version, without deduplication sequence ids. Still readable.
 const VERSION_1: u32 = 1;
 
+/// In place of the 1 before a topic, this byte precedes the entries that producers may send again.
+const SENDS: u8 = 2;
+
 /// Encoded size in bytes of one acknowledged range (first position and last entry id) in
 /// checkpoints up to version 6.
 pub const RANGE_BYTES: u64 = 24;
@@ -126,7 +129,11 @@ pub(crate) fn decode_into(
     if version > VERSION_6 {
         known = shard.tables.decode_catalogs(&mut r)?;
     }
-    while r.u8()? != 0 {
+    while let marker @ 1.. = r.u8()? {
+        if marker == SENDS && version > VERSION_8 {
+            shard.sends.decode(&mut r)?;
+            continue;
+        }
         let (id, name) = (r.u32()?, r.text()?);
         let topic = decode_unnamed(&mut r, version, id, name)?;
         if topic.ledgers.last_block() > Some(seq) {

@@ -39,6 +39,7 @@ mod pieces;
 pub mod position;
 pub mod positions;
 pub mod ranges;
+pub mod recent_sends;
 pub mod record;
 pub mod recover;
 pub mod repair;

@@ -6,8 +6,13 @@ use crate::REMEDY;
 use crate::block::Block;
 use crate::block::salvage::{RecordIntegrityStatus, SalvagedRecord};
 use crate::idle::{IdleTopics, RecoveryMemoryLimits};
+use crate::recent_sends::RecentSends;
 use crate::stored::ScannedWalBlocks;
 use crate::wal::{WalError, WalRecoveryData};
+
+/// The least and the most memory in bytes for a shard's [`RecentSends`] during recovery. Between
+/// them, it gets as much as the decoded topics.
+const SENDS_BYTES: (usize, usize) = (16 << 10, 16 << 20);
 
 /// An error that prevents recovering a shard's state. The broker must not open the shard.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -66,6 +71,7 @@ pub fn recover_packing(
 ) -> Result<(ShardState, u64), ShardRecoveryError> {
     let empty = ShardState {
         idle: IdleTopics::for_start(packing),
+        sends: RecentSends::new(packing.keep.clamp(SENDS_BYTES.0, SENDS_BYTES.1)),
         ..ShardState::default()
     };
     let (mut last_seq, mut state) = match checkpoint {
@@ -103,6 +109,7 @@ pub fn replay(
         let body = block.bytes().get(body).unwrap_or_default();
         LogRecord::decode(body)
             .map_err(LogInconsistencyError::Malformed)
+            .inspect(|record| note_send(state, record))
             .and_then(|record| state.apply(record, seq, offset))
             .map_err(|damage| ShardRecoveryError::Damage {
                 seq,
@@ -112,6 +119,15 @@ pub fn replay(
     }
     *last_seq = seq;
     Ok(())
+}
+
+fn note_send(state: &mut ShardState, record: &LogRecord<'_>) {
+    if let LogRecord::Entry { ledger, entry, .. } | LogRecord::Sequenced { ledger, entry, .. } =
+        *record
+    {
+        let at = Position::new(ledger, entry);
+        state.sends.replay(record.topic(), at, record.payload());
+    }
 }
 
 /// Like [`replay`], for a block in which only the data of entries is damaged. Returns those

@@ -12,6 +12,7 @@ use std::ops::RangeInclusive;
 use vela_codec::entry::Entry;
 
 use super::idle::IdleTopics;
+use super::recent_sends::RecentSends;
 use super::record::{
     AckedId, BorrowedOrOwnedList, CursorId, LogRecord, RecordDecodeError, TopicId,
 };
@@ -511,6 +512,8 @@ pub struct ShardState {
     /// The idle topics whose encoded state is in memory and, after [`Self::read_directories`],
     /// those stored in catalog files.
     pub idle: IdleTopics,
+    /// The entries that producers may send again.
+    pub sends: RecentSends,
 }
 
 impl ShardState {

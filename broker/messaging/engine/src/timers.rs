@@ -20,6 +20,8 @@ pub(crate) enum ShardTimerAction {
     /// Retry the metadata writes that create partitioned or scalable topics, if their outcome is
     /// unknown.
     Definitions,
+    /// Forget the entries that producers can no longer resend.
+    AgeSends,
     /// Retry reading data that was found damaged.
     Recheck,
     /// Begin or continue a periodic check of the loaded topics, such as retention or expiry.

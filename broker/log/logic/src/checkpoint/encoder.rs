@@ -7,6 +7,7 @@ use super::super::attributes::keyed;
 use super::super::fields::{put_blob, put_i64, put_len, put_position, put_text, put_u32, put_u64};
 use super::super::ledgers::{EntryRangeInBlock, put_ledger};
 use super::super::pieces::{EncoderOutput, IncrementallyEncodable};
+use super::super::recent_sends::RecentSends;
 use super::super::record::TopicId;
 use super::super::sorted::SortedTableList;
 use super::super::transactions::TopicTxnState;
@@ -106,6 +107,14 @@ impl CheckpointEncoder {
     /// The last block that the checkpoint covers.
     pub fn seq(&self) -> u64 {
         self.seq
+    }
+
+    /// Adds the entries that producers may send again, unless the format has no place for them.
+    pub fn add_sends(&mut self, sends: &RecentSends) {
+        if self.version > super::VERSION_8 && !sends.is_empty() {
+            self.tail.push(super::SENDS);
+            sends.encode(&mut self.tail);
+        }
     }
 
     /// Adds a topic to the checkpoint. The in-memory entry index of a long ledger is shared rather

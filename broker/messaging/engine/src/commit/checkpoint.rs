@@ -15,6 +15,7 @@ use vela_base::invariant::invariant;
 use vela_limiter::{Account, Charge, Promise};
 use vela_log::checkpoint::CheckpointEncoder;
 use vela_log::idle::{IdleTopic, IdleTopics, IdleTopicsSnapshot, TopicIds};
+use vela_log::recent_sends::RecentSends;
 use vela_log::{ShardLog, TopicId, TopicState};
 
 /// Checkpoint encoding has a byte budget per millisecond. An event loop iteration that runs late
@@ -243,6 +244,12 @@ impl Checkpoint {
             added: TopicIds::new(),
             due_ms: now_ms,
         }));
+    }
+
+    pub(super) fn add_sends(&mut self, sends: &RecentSends) {
+        if let CheckpointStage::Encoding(encoding) = &mut self.stage {
+            encoding.encoder.add_sends(sends);
+        }
     }
 
     /// Adds a topic, if the checkpoint that is being encoded lacks it.

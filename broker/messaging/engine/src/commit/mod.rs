@@ -15,6 +15,7 @@ mod offload;
 mod pacing;
 mod purge;
 mod recent_discards;
+pub(crate) mod resends;
 mod retired;
 mod schedules;
 mod survey;
@@ -46,6 +47,7 @@ use super::message::{
 };
 use super::runs::ReusableVecPool;
 use super::time::Now;
+use super::timers::ShardTimerQueue;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_log::transactions::{TxnId, TxnStateChange};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
@@ -74,6 +76,8 @@ pub(crate) enum AfterCommitAction {
         run: Vec<PublishReceipt>,
         /// Arrival time of the first SEND, in monotonic milliseconds.
         arrived_ms: u64,
+        /// Whether the SENDs were stored, and not recognized as duplicates.
+        are_new: bool,
     },
     /// Send the error for a rejected SEND, in order with the producer's receipts.
     Refused {
@@ -190,6 +194,7 @@ pub(crate) struct CommitLog {
     pub(crate) space: DiskSpaceState,
     pub(crate) disk: full_disk::FullDiskTracker,
     pub(crate) discards: RecentDiscards,
+    pub(crate) resends: resends::Resends,
     pub(crate) index: InMemoryEntryIndexSize,
     pub(crate) offload: ShardOffloadState,
     schedules: schedules::DelayIndexRequests,
@@ -241,6 +246,7 @@ impl CommitLog {
             space: DiskSpaceState::Ok,
             disk: full_disk::FullDiskTracker::default(),
             discards: RecentDiscards::default(),
+            resends: resends::Resends::default(),
             index: InMemoryEntryIndexSize::new(0),
             offload: ShardOffloadState::default(),
             schedules: schedules::DelayIndexRequests::default(),
@@ -339,7 +345,10 @@ impl CommitLog {
         if let Some((
             last,
             AfterCommitAction::Receipts {
-                client: of, run, ..
+                client: of,
+                run,
+                are_new: true,
+                ..
             },
         )) = self.pending.back_mut()
             && *last == seq
@@ -357,6 +366,7 @@ impl CommitLog {
                 client,
                 run,
                 arrived_ms: now_ms,
+                are_new: true,
             },
         ));
     }
@@ -537,6 +547,12 @@ impl CommitLog {
             &self.idle.topics,
             now_ms,
         );
+        self.checkpoint.add_sends(self.resends.sends());
+    }
+
+    /// Sets the timer that makes the shard forget old entries of producers.
+    pub(crate) fn plan_aging(&mut self, timers: &mut ShardTimerQueue, now: Now) {
+        self.resends.plan_aging(timers, self.last_seq, now.ms);
     }
 
     /// Takes the checkpoint that is ready to be written, with the last block that it covers, once that block is committed.

@@ -22,6 +22,7 @@ use super::sweep::{PeriodicCheckScheduler, PolicyChangeScope};
 use super::unloading::UnusedTopicQueue;
 use super::{Shard, ShardContext};
 use crate::cluster::BrokerId;
+use crate::commit::resends::Resends;
 use crate::commit::{
     CommitLog, CopyOnWriteTopicState, InMemoryEntryIndexSize, SortedTableJobScheduler,
 };
@@ -66,6 +67,7 @@ impl Shard {
         let mut commits = CommitLog::new(number, parts.log, state.next_topic, log_budget);
         commits.log.set_tables(state.tables);
         commits.set_idle(state.idle);
+        commits.resends = Resends::new(state.sends);
         commits.log.forget_damage();
         (commits.space, commits.offload) = (parts.space, parts.offload);
         let extents = state.topics.values().map(|it| it.ledgers.extents());
@@ -130,6 +132,8 @@ impl Shard {
         let names = self.topics.iter().map(|topic| &topic.name);
         cx.common.namespaces.count(cx.engine, names, true);
         self.commits.charge_to(&cx.engine.account);
+        (self.commits.resends).charge_to(&cx.engine.account, cx.engine.routing.shards());
+        self.commits.plan_aging(&mut self.timers, cx.now);
         let totals = &mut self.commits.idle_totals;
         (cx.common.namespaces).count_tallies(cx.engine, totals.tallies(), true);
         totals.charge_to(&cx.engine.account);
@@ -255,6 +259,7 @@ impl Shard {
                 next_topic: self.commits.next_topic,
                 tables: self.commits.log.tables().clone(),
                 idle,
+                sends: self.commits.resends.into_sends(),
             },
             log: self.commits.log,
             merger: Some(self.merger),

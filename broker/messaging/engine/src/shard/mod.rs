@@ -274,6 +274,10 @@ impl Shard {
                 }
                 ShardTimerAction::Openings => self.clients.refuse_overdue(cx.engine, cx.now),
                 ShardTimerAction::Definitions => definitions::retry(self, cx),
+                ShardTimerAction::AgeSends => {
+                    self.commits.resends.age(self.commits.log.committed());
+                    self.commits.plan_aging(&mut self.timers, cx.now);
+                }
                 ShardTimerAction::Recheck => {
                     self.damage.recheck(&mut self.commits);
                     self.wake_readers();

@@ -258,9 +258,10 @@ impl Shard {
                 client,
                 run,
                 arrived_ms,
+                are_new,
             } => {
                 let (mut topic, sends) = (topics.find_mut(topic), run.len());
-                if let Some(topic) = &mut topic {
+                if let Some(topic) = topic.as_mut().filter(|_| are_new) {
                     topic.confirm(&mut cx, &run, arrived_ms);
                 }
                 cx.engine

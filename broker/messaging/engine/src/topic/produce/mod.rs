@@ -29,6 +29,7 @@ use self::closing::ProducerCloseReason;
 use super::clients::{ProducerOrConsumerHandle, TopicAttachError, TopicAttachRequest, host};
 use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
+use crate::commit::resends::SendHistory;
 use crate::context::EngineContext;
 use crate::error_code;
 use crate::keys::ProducerKey;
@@ -81,6 +82,8 @@ pub(super) struct Producer {
     /// A cached copy of the producer's [highest non-delayed sequence id](overtaking).
     floor: Option<i64>,
     seen: seen_ids::SeenSequenceIds,
+    /// The entries that the producer may send again. A replicator has none.
+    history: Option<SendHistory>,
     /// The PRODUCER command that opened this producer.
     pub(super) open: Box<OpenProducer>,
 }
@@ -437,8 +440,13 @@ impl Topic {
         let seen = own
             .map(|id| seen_ids::take(self, cx.commits, id))
             .unwrap_or_default();
+        let history = (self.is_persistent() && open.replicator.is_none())
+            .then(|| cx.commits.resends.open(self.state.id, &name))
+            .flatten();
+        cx.commits.plan_aging(cx.timers, cx.now);
         let key = self.producers.insert(Producer {
             seen,
+            history,
             client,
             name: name.clone(),
             pending: 0,
@@ -470,6 +478,9 @@ impl Topic {
             self.producer_names.remove(&producer.name);
         }
         cx.clients.remove(producer.client);
+        if let Some(history) = &producer.history {
+            cx.commits.resends.release(history, true);
+        }
         for &send in &producer.withheld {
             cx.engine
                 .post_to_session(send.client.session, SessionMessage::SendIgnored { send });
@@ -493,6 +504,12 @@ impl Topic {
         if producer.pending > 0 && request_id.is_some() {
             producer.closing = request_id;
             return;
+        }
+        // A client also closes a producer whose reopening has timed out, and then tries again.
+        if let Some(history) =
+            (producer.history).take_if(|it| request_id.is_some() && !it.may_resend())
+        {
+            cx.commits.resends.release(&history, false);
         }
         let (client, ended) = (
             producer.client,

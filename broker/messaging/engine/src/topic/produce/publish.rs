@@ -4,6 +4,7 @@ use vela_base::invariant::{broken, invariant};
 use vela_codec::entry::{self, Entry};
 use vela_codec::hot::MetadataView;
 use vela_limiter::Reason;
+use vela_log::recent_sends::FrameDigest;
 use vela_log::transactions::TxnId;
 use vela_log::{DedupProducerId, Position};
 use vela_proto::ServerError;
@@ -134,6 +135,8 @@ pub(super) enum AcceptedSendOutcome {
     New { seq: u64, position: Position },
     /// The entry is a duplicate, or a marker that needs no storing.
     Before,
+    /// The same frame is stored at this position.
+    Resent(Position),
 }
 
 impl Topic {
@@ -187,7 +190,11 @@ impl Topic {
                     }
                 }
                 Ok(AcceptedSendOutcome::Before) => {
-                    self.answer_duplicate(cx, producer, send);
+                    self.answer_duplicate(cx, producer, send, DUPLICATE);
+                    accepted.charge(publish);
+                }
+                Ok(AcceptedSendOutcome::Resent(position)) => {
+                    self.answer_duplicate(cx, producer, send, position);
                     accepted.charge(publish);
                 }
                 Err(refusal) => {
@@ -233,9 +240,7 @@ impl Topic {
         run: &[PublishReceipt],
         arrived_ms: u64,
     ) {
-        let Some(&PublishReceipt { position, .. }) =
-            run.iter().rfind(|receipt| receipt.position != DUPLICATE)
-        else {
+        let Some(&PublishReceipt { position, .. }) = run.last() else {
             return;
         };
         invariant!(
@@ -257,14 +262,9 @@ impl Topic {
         cx: &mut TopicContext<'_>,
         producer: ProducerKey,
         send: SendReceiptContext,
+        position: Position,
     ) {
-        let (client, run) = (
-            send.client,
-            vec![PublishReceipt {
-                send,
-                position: DUPLICATE,
-            }],
-        );
+        let (client, run) = (send.client, vec![PublishReceipt { send, position }]);
         if cx.commits.is_committed() {
             return cx
                 .engine
@@ -278,6 +278,7 @@ impl Topic {
             client,
             run,
             arrived_ms,
+            are_new: false,
         });
     }
 
@@ -352,16 +353,34 @@ impl Topic {
                 SendTxnMembership::Aborted => return Ok(AcceptedSendOutcome::Before),
             },
         };
+        // Only the broker writes broker entry metadata.
+        let data = sent.get(entry::broker_metadata_len(sent)..).unwrap_or(sent);
+        let sequence_id = publish.send.sequence_id;
+        if let Some(history) = &mut self.producers[key].history
+            && history.may_resend()
+            && let Some(at) = cx.commits.resends.original(history, sequence_id, data)
+        {
+            dedup::count_duplicates(self, cx, key, publish.num_messages);
+            // With deduplication, all duplicates get the same receipt, as in Pulsar.
+            return Ok(AcceptedSendOutcome::Resent(
+                sequence.map_or(at, |_| DUPLICATE),
+            ));
+        }
         self.roll_if_due(cx.commits, cx.engine, cx.now)?;
         if replicated && replicated_subscriptions::receive(self, cx, key, sent) {
             return Ok(AcceptedSendOutcome::Before);
         }
-        // Only the broker writes broker entry metadata.
-        let data = sent.get(entry::broker_metadata_len(sent)..).unwrap_or(sent);
-        match sequence {
+        let stored = match sequence {
             None => self.append_within(cx, txn, data, None),
             Some(id) => self.store_deduplicated(cx, (key, id), publish, txn, data),
+        }?;
+        if let AcceptedSendOutcome::New { position, .. } = stored
+            && let Some(history) = &self.producers[key].history
+        {
+            let digest = FrameDigest::new(sequence_id, data);
+            cx.commits.resends.note(history, digest, position);
         }
+        Ok(stored)
     }
 
     /// Stores an entry with deduplication: only the messages that are not already stored are
