@@ -96,7 +96,7 @@ pub enum LogRecord<'a> {
     },
     /// The following entries from a geo-replicator come from this ledger of its source cluster. In
     /// their records, the `highest` field holds the entry id in that ledger instead of a sequence
-    /// id.
+    /// id. With ledger -1, the record makes another producer's sequence ids begin again.
     SourceLedger {
         /// The id of the replicated topic.
         topic: TopicId,

@@ -81,6 +81,7 @@ mod regions;
 mod replicated_subscriptions;
 mod replicator_cursors;
 mod replicators;
+mod resends;
 mod restart;
 mod retention;
 mod retention_runs;

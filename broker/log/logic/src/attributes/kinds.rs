@@ -72,6 +72,8 @@ attributes! {
         8 LastDelayed last_delayed: Option<i64>,
         /// The sequence ids that the producer had skipped when it was closed.
         9 Skipped skipped: Option<SkippedIds>,
+        /// The messages at which a producer may begin its sequence ids again. From format 12 on.
+        10 FirstMessages first_messages: Option<FirstMessages>,
     }
 }
 
@@ -142,6 +144,24 @@ pub struct SkippedIds {
     pub gaps: Vec<(i64, i64)>,
 }
 
+/// Identifies a message by its sequence id and its payload.
+#[derive(Copy, Clone, Debug, Eq, PartialEq)]
+pub struct MessageDigest {
+    /// The message's sequence id.
+    pub sequence_id: i64,
+    /// The CRC-32C of its payload.
+    pub checksum: u32,
+}
+
+/// The first messages of a producer.
+#[derive(Copy, Clone, Debug, Eq, PartialEq)]
+pub struct FirstMessages {
+    /// The first since its sequence ids began.
+    pub earliest: MessageDigest,
+    /// The first of the latest connection that has stored any.
+    pub latest: MessageDigest,
+}
+
 /// A resume point for delayed delivery. Every unacknowledged entry up to `read` is either listed in
 /// `open`, or is delayed with a key of `from` or later.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -163,6 +183,11 @@ value_of_fields!(StoredView {
 value_of_fields!(ChunkMark { message, chunk, at });
 value_of_fields!(SourceRun { stamp, first, last });
 value_of_fields!(SkippedIds { highest, gaps });
+value_of_fields!(MessageDigest {
+    sequence_id,
+    checksum
+});
+value_of_fields!(FirstMessages { earliest, latest });
 value_of_fields!(Bookmark { from, read, open });
 
 /// A JSON text, whose type belongs to the engine's geo-replication.

@@ -8,7 +8,8 @@
 //! A batch is compared by its lowest sequence id and remembered by its highest. If it begins at or
 //! below the known id and ends above it, only its new messages are stored ([`super::overlap`]); if
 //! it cannot be split, it is rejected. Only the last chunk of a message raises the id;
-//! [`chunk_mark`] handles the other chunks. [`overtaking`] handles batches that arrive late.
+//! [`chunk_mark`] handles the other chunks. [`overtaking`] handles batches that arrive late, and
+//! [`restarts`] a producer that begins its ids again.
 //!
 //! `brokerDeduplicationMaxNumberOfProducers` bounds the number of remembered producers. An
 //! additional producer evicts the one that has been inactive the longest, preferring those with
@@ -22,12 +23,14 @@ use vela_log::attributes::ProducerAttribute::{Floor, HasEnded};
 use vela_log::{DedupProducerId, LogRecord, Position, ProducerDedupState};
 
 use super::closing::{self, ProducerCloseReason};
-use super::{chunk_mark, heritage, overlap, overtaking, seen_ids};
+use super::{chunk_mark, heritage, overlap, overtaking, restarts, seen_ids};
 use crate::commit::{CommitLog, attributes};
 use crate::discards::Discard;
 use crate::keys::ProducerKey;
 use crate::lapses::DroppedGuaranteeReason;
-use crate::message::{OpenProducer, PublishRequest, SendPayloadKind, SendReceiptContext};
+use crate::message::{
+    OpenProducer, PublishRequest, SendPayloadKind, SendReceiptContext, StaticServerError,
+};
 use crate::timers::TopicTimerAction;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext, discards};
@@ -118,6 +121,23 @@ pub(super) fn judge_send(
 /// Decides whether a SEND from an application (not a replicator) is a duplicate. Also returns the
 /// producer's new highest non-delayed sequence id (see [`overtaking`]).
 pub(super) fn judge_own(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    (key, id): (ProducerKey, DedupProducerId),
+    publish: &PublishRequest,
+) -> Result<(DedupDecision, Option<i64>), StaticServerError> {
+    let judged = judge_by_ids(topic, cx, (key, id), publish);
+    let (data, limit) = (publish.frame.rest(), cx.engine.settings.max_message_size);
+    if matches!(judged.0, DedupDecision::Plain | DedupDecision::New(..))
+        || !restarts::is_restart(topic, id, data, limit)
+    {
+        return Ok(judged);
+    }
+    restarts::start_over(topic, cx.commits, (key, id))?;
+    Ok(judge_by_ids(topic, cx, (key, id), publish))
+}
+
+fn judge_by_ids(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     (key, id): (ProducerKey, DedupProducerId),

@@ -42,9 +42,13 @@ pub(super) fn look_inside<T>(
     look: fn(&[u8], i32) -> Option<T>,
 ) -> Option<T> {
     let entry = Entry::parse(data).ok()?;
-    let limit = limit.min(CHEAP.max(entry.payload.len().saturating_mul(TIMES)));
-    let (payload, count) = entry.unpack_batch(limit)?;
+    let (payload, count) = entry.unpack_batch(unpack_limit(&entry, limit))?;
     look(&payload, count)
+}
+
+/// Returns the size, at most `limit`, up to which an entry is decompressed to look at it.
+pub(super) fn unpack_limit(entry: &Entry<'_>, limit: usize) -> usize {
+    limit.min(CHEAP.max(entry.payload.len().saturating_mul(TIMES)))
 }
 
 /// Returns a batch of only the messages with sequence ids above `known`, or the error for the

@@ -10,7 +10,7 @@ use vela_log::{DedupProducerId, Position};
 use vela_proto::ServerError;
 
 use super::dedup::{self, DUPLICATE, DedupDecision};
-use super::{chunk_mark, closing, entry_metadata, overlap, overtaking, rate, replicator};
+use super::{chunk_mark, closing, entry_metadata, overlap, overtaking, rate, replicator, restarts};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::error_code;
 use crate::keys::ProducerKey;
@@ -396,7 +396,7 @@ impl Topic {
     ) -> Result<AcceptedSendOutcome, StaticServerError> {
         let (judgment, floor) = match self.producers[key].open.replicator {
             Some(_) => (replicator::judge(self, cx, key, publish)?, None),
-            None => dedup::judge_own(self, cx, (key, id), publish),
+            None => dedup::judge_own(self, cx, (key, id), publish)?,
         };
         let new_part;
         let mut data = data;
@@ -415,6 +415,10 @@ impl Topic {
                 Some((id, highest))
             }
         };
+        if !self.producers[key].has_stored && self.producers[key].open.replicator.is_none() {
+            let limit = cx.engine.settings.max_message_size;
+            restarts::note_first(self, cx.commits, (key, id), data, limit);
+        }
         let stored = self.append_within(cx, txn, data, sequence);
         if stored.is_err() {
             chunk_mark::forget(self, cx.commits, id);
