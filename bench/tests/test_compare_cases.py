@@ -22,19 +22,6 @@ from compare.processes import Unable, require
 from compare.waiting_store import WaitingStore
 from rawpulsar.frames import command_frame
 
-CALLERS = {
-    "bench/bucket.py": "--vela --bench --rows --scale --rounds --dir --bucket-dir",
-    "bench/cluster.py": "--vela --bench --rows --scale --rounds --dir --bucket-dir",
-    "bench/deep_backlog.py": "--vela --before --bench --rows --scale --rest --rounds --read-all --dir",
-    "bench/full_rate.py": "--servers --binaries --seconds --rounds",
-    "bench/retention.py": "--build --topics --rate --seconds --segment-mb --cleaning-mb --rounds",
-    "bench/scrape.py": "--build --topics --bare --rate --seconds --pause --rounds",
-    "scripts/bench-client": "--broker --vela --client --messages --rounds --sizes",
-    "scripts/bench-raw": "--duration --warmup --skip-build",
-    "scripts/bench-tls.py": "--binaries --seconds --rounds",
-    "scripts/overload": "--seconds --rounds --broker --samples",
-}
-
 
 class TwoRows(Case):
     def broken(self):
@@ -56,10 +43,9 @@ def test_a_case_prints_its_method_as_help(name, capsys):
     assert case.__doc__.strip() in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("caller", CALLERS)
-def test_a_released_command_keeps_its_flags(caller):
-    words = subprocess.check_output([sys.executable, ROOT / caller, "--help"], text=True).partition("\noptions:")[2]
-    assert set(CALLERS[caller].split()) <= set(words.replace(",", " ").split())
+def test_the_overload_script_runs_its_case():
+    words = subprocess.check_output([sys.executable, ROOT / "scripts/overload", "--help"], text=True).partition("\noptions:")[2]
+    assert {"--seconds", "--rounds", "--broker", "--samples"} <= set(words.replace(",", " ").split())
 
 
 @pytest.mark.parametrize(("most", "code"), [(0.5, 0), (0.49, 1)])

@@ -1,7 +1,7 @@
 """Three real brokers under load, while processes die or pause and etcd, the bucket or PostgreSQL fail.
 
 `Load.check` ends each test: no message or acknowledgement with a receipt is lost, order is kept, and ids rise. No test has a
-limit for a pause, since nobody knows how slow the machine is: bench/cluster.py measures those."""
+limit for a pause, since nobody knows how slow the machine is: `scripts/compare cluster` measures those."""
 
 import os
 import shutil
