@@ -34,14 +34,14 @@ pub(super) fn encoded(text: &str) -> impl Display {
 #[derive(Args)]
 pub(super) struct BrokerHttpClient {
     /// The broker's web port: http://HOST:PORT or https://HOST:PORT
-    #[arg(long, alias = "url", value_name = "URL", value_parser = web_url)]
+    #[arg(long, value_name = "URL", value_parser = web_url)]
     #[arg(env = "PULSAR_WEB_URL", default_value = "http://127.0.0.1:8080")]
     admin_url: String,
     /// Authentication token: the token itself, or token:TEXT, file:///PATH or env:NAME
     #[arg(long, env = "PULSAR_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// User name and password, instead of a token: the text itself, or file:///PATH or env:NAME
-    #[arg(long = "basic-auth", alias = "basic", value_name = "NAME:PASSWORD")]
+    #[arg(long = "basic-auth", value_name = "NAME:PASSWORD")]
     basic: Option<String>,
     /// Trust the CA certificates in this file instead of the public CAs
     #[arg(long, value_name = "FILE", env = "PULSAR_TLS_TRUST_CERT_PATH")]

@@ -262,7 +262,7 @@ def test_why_and_metrics_cover_the_cluster(three, webs, namespace, vela_binary):
         topic: ("no-consumer", broker.name) for topic, broker in topics.items()
     }
     assert webs[1].call("GET", "/admin/v2/brokers/why?subscription=none")[0] == 404
-    printed = subprocess.run([vela_binary, "why", "--url", three.brokers[2].admin], capture_output=True, text=True, check=True)
+    printed = subprocess.run([vela_binary, "why", "--admin-url", three.brokers[2].admin], capture_output=True, text=True, check=True)
     assert all(f"(Broker {broker.name})" in printed.stdout and f"{broker.name} (shards: " in printed.stdout for broker in three.brokers)
 
     wanted = set(re.findall(r"vela_cluster_\w+", "".join(path.read_text() for path in MONITORING.iterdir())))

@@ -66,7 +66,7 @@ def make_cluster(vela_binary, tmp_path, minio, database):
 
 
 def why(cluster):
-    return run(cluster.binary, "why", "--url", cluster.running()[0].admin)
+    return run(cluster.binary, "why", "--admin-url", cluster.running()[0].admin)
 
 
 def reasons(broker):
