@@ -125,13 +125,13 @@ pub(crate) struct ParsedMessageCommand {
 impl ParsedMessageCommand {
     /// Reads an encoded `BaseCommand`; `None` if it is no well-formed MESSAGE.
     pub(crate) fn parse(command: &[u8]) -> Option<Self> {
-        let (view, redelivery_count) = MessageView::parse_with_redelivery_count(command).ok()?;
+        let view = MessageView::parse(command).ok()?;
         let (ledger, entry) = view.message_id;
         Some(Self {
             consumer_id: view.consumer_id,
             ledger,
             entry,
-            redelivery_count: redelivery_count.into(),
+            redelivery_count: view.redelivery_count.into(),
             permits: view.permits.map(u64::from),
         })
     }

@@ -144,12 +144,6 @@ impl Cumulation {
         self.root.as_ref().map_or(0, Root::capacity)
     }
 
-    /// Returns the capacity of the next allocation in bytes.
-    #[must_use]
-    pub fn next_size(&self) -> usize {
-        self.size
-    }
-
     fn adapt(&mut self, n: usize, capacity: usize) {
         if n >= capacity {
             self.size = capacity

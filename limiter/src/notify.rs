@@ -22,12 +22,6 @@ impl Listener {
     pub fn begin(&self) -> bool {
         self.0.pending.begin()
     }
-
-    /// Returns whether a notification is pending, without clearing it.
-    #[must_use]
-    pub fn is_notified(&self) -> bool {
-        self.0.pending.is_raised()
-    }
 }
 
 impl fmt::Debug for Listener {

@@ -252,9 +252,9 @@ mod plain {
         assert_eq!(wakes.load(Ordering::Relaxed), 2);
         assert!(listener.begin() && limiter.is_throttled());
         limiter.set_mode(Mode::Enabled);
-        assert!(!listener.is_notified(), "nothing changed");
+        assert!(!listener.begin(), "nothing changed");
         limiter.set_limit(9);
-        assert!(listener.is_notified(), "a share depends on the limit");
+        assert!(listener.begin(), "a share depends on the limit");
         drop(listener);
         limiter.released(11);
         assert_eq!(wakes.load(Ordering::Relaxed), 3);

@@ -260,13 +260,6 @@ impl Throttle {
         self.held & !MEMORY == 0
     }
 
-    /// Returns whether a partially received frame may be read to its end although the connection is
-    /// paused. This is the case if it is paused only because of memory pressure.
-    #[must_use]
-    pub fn may_continue(&self) -> bool {
-        self.held == MEMORY
-    }
-
     /// Returns whether the connection is paused by rate limits and by nothing else.
     #[must_use]
     pub fn only_rate(&self) -> bool {

@@ -57,7 +57,6 @@ proptest! {
             prop_assert_eq!(counts.paused - counts.resumed, u64::from(model.is_paused()));
             prop_assert_eq!(throttle.may_read(), model.may_read());
             prop_assert_eq!(throttle.may_deliver(), model.may_deliver());
-            prop_assert_eq!(throttle.may_continue(), !model.may_read() && model.may_deliver());
             prop_assert_eq!(throttle.only_rate(), !model.may_read() && model.0.iter().all(|reason| Model::is_rate(*reason)));
             prop_assert_eq!(
                 throttle.may_serve_control(),
@@ -112,13 +111,13 @@ fn both_release_orders_of_every_pair() {
 }
 
 #[test]
-fn memory_alone_drains_the_queue_and_ends_a_frame() {
+fn memory_alone_drains_the_queue() {
     let (mut throttle, mut counts) = (Throttle::new(), HoldCounts::default());
     throttle.hold(Reason::Memory, &mut counts);
-    assert!(throttle.may_deliver() && throttle.may_continue() && !throttle.may_read());
+    assert!(throttle.may_deliver() && !throttle.may_read());
     // A rate limit adds a hold while the queued frames are being processed.
     throttle.hold(Reason::TopicRate, &mut counts);
-    assert!(!throttle.may_deliver() && !throttle.may_continue());
+    assert!(!throttle.may_deliver());
     assert!(throttle.may_serve_control() && !throttle.only_rate());
     let released = throttle.release(Reason::TopicRate, &mut counts);
     assert!(released.delivery_free && !released.reads_free);

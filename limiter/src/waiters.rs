@@ -6,7 +6,6 @@
 use crate::bucket::{Pace, PublishRate};
 use crate::shared::SharedRate;
 use std::collections::BTreeMap;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 /// A token that pairs one pause of a connection by a rate limit with the end of that pause. It
@@ -126,11 +125,6 @@ pub struct RateLimiter<P, C> {
     /// together. It is moved to the end of the queue, so that it is not always first.
     spender: Option<C>,
 }
-
-// These impls keep the trait bounds of the released API. Because of the `spender` field, the
-// automatic impls would require more of `C`.
-impl<P: Unpin, C> Unpin for RateLimiter<P, C> {}
-impl<P: UnwindSafe, C: RefUnwindSafe> UnwindSafe for RateLimiter<P, C> {}
 
 impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
     /// Creates a limiter for the rate `pace`, with no waiting connections.

@@ -259,7 +259,8 @@ impl<S: Ticket> Machine<S> {
     }
 
     /// Returns bytes to write and their connection, if any connection has output.
-    pub fn poll_transmit(&mut self) -> Option<(ConnKey, Bytes)> {
+    #[cfg(test)]
+    fn poll_transmit(&mut self) -> Option<(ConnKey, Bytes)> {
         let conn = self
             .conns
             .iter()

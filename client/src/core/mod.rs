@@ -6,7 +6,7 @@
 //! - carry out [`Event::Connect`] and [`Event::Disconnect`], and report the result with
 //!   [`Machine::connected`] or [`Machine::connection_lost`];
 //! - pass received bytes to [`Machine::handle_bytes`], and write the bytes from
-//!   [`Machine::poll_transmit`];
+//!   [`Machine::transmit`];
 //! - call [`Machine::handle_timeout`] at the time returned by [`Machine::poll_timeout`];
 //! - dispatch the events from [`Machine::poll_event`] to the producers, consumers and callers that
 //!   they concern.

@@ -104,12 +104,6 @@ impl<'a> AckView<'a> {
         Ok(view)
     }
 
-    /// Returns the number of message ids in the ACK.
-    #[must_use]
-    pub fn ids_len(&self) -> usize {
-        self.ids
-    }
-
     /// Returns an iterator over the ACK's message ids, in the order sent.
     #[must_use]
     pub fn ids(&self) -> AckIds<'a> {

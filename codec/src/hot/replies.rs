@@ -14,6 +14,8 @@ pub struct MessageView {
     pub consumer_id: u64,
     /// The ledger id and entry id of the delivered entry.
     pub message_id: (u64, u64),
+    /// Number of earlier deliveries of the entry.
+    pub redelivery_count: u32,
     /// The consumer epoch in which the entry was dispatched.
     pub consumer_epoch: Option<u64>,
     /// Number of permits that the delivery used (PIP-491).
@@ -26,19 +28,12 @@ impl MessageView {
     /// # Errors
     /// If the command is not a well-formed MESSAGE.
     pub fn parse(command: &[u8]) -> Result<Self, Malformed> {
-        Self::parse_with_redelivery_count(command).map(|(view, _)| view)
-    }
-
-    /// Parses a MESSAGE like [`Self::parse`], and also returns its redelivery count, which
-    /// `vela-bench` needs.
-    #[doc(hidden)]
-    pub fn parse_with_redelivery_count(command: &[u8]) -> Result<(Self, u32), Malformed> {
         const CONSUMER_ID: u32 = key(1, VARINT);
         const MESSAGE_ID: u32 = key(2, LEN);
         const REDELIVERY_COUNT: u32 = key(3, VARINT);
         const CONSUMER_EPOCH: u32 = key(5, VARINT);
         const PERMITS: u32 = key(6, VARINT);
-        let (mut view, mut redelivery_count) = (Self::default(), 0);
+        let mut view = Self::default();
         walk_base_command(command, Type::Message, |body| {
             let mut reader = ProtobufWireReader::new(body);
             let mut seen = 0;
@@ -52,7 +47,7 @@ impl MessageView {
                         view.message_id = message_id(reader.bytes()?)?;
                         seen |= SECOND;
                     }
-                    REDELIVERY_COUNT => redelivery_count = reader.varint()? as u32,
+                    REDELIVERY_COUNT => view.redelivery_count = reader.varint()? as u32,
                     CONSUMER_EPOCH => view.consumer_epoch = Some(reader.varint()?),
                     PERMITS => view.permits = Some(reader.varint()? as u32),
                     other => {
@@ -62,7 +57,7 @@ impl MessageView {
             }
             check_seen(&tables::COMMAND_MESSAGE, seen)
         })?;
-        Ok((view, redelivery_count))
+        Ok(view)
     }
 }
 

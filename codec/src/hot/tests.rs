@@ -113,6 +113,7 @@ fn compare_replies(bytes: &[u8], whole: Option<&BaseCommand>) {
     let expected = message.map(|it| MessageView {
         consumer_id: it.consumer_id,
         message_id: id(&it.message_id),
+        redelivery_count: it.redelivery_count(),
         consumer_epoch: it.consumer_epoch,
         permits: it.message_permits,
     });
@@ -160,9 +161,8 @@ fn compare_ack(ack: &CommandAck, view: &AckView<'_>) {
         ack.txnid_least_bits.is_some() && ack.txnid_most_bits.is_some()
     );
     assert_eq!(view.validation_error, ack.validation_error);
-    assert_eq!(view.ids_len(), ack.message_id.len());
+    assert_eq!(view.ids().len(), ack.message_id.len());
     assert_eq!(view.ids().count(), view.ids().len());
-    assert_eq!(view.ids_len(), view.ids().len());
     for (view, id) in view.ids().zip(&ack.message_id) {
         assert_eq!((view.ledger, view.entry), (id.ledger_id, id.entry_id));
         assert_eq!(

@@ -76,7 +76,7 @@ fn compare_ack(ack: &CommandAck, view: &AckView<'_>) {
     let transaction = ack.txnid_least_bits.and(ack.txnid_most_bits);
     assert_eq!(view.has_txn, transaction.is_some());
     assert_eq!(view.validation_error, ack.validation_error);
-    assert_eq!(view.ids_len(), ack.message_id.len());
+    assert_eq!(view.ids().len(), ack.message_id.len());
     assert_eq!(view.ids().count(), ack.message_id.len());
     for (view, id) in view.ids().zip(&ack.message_id) {
         assert_eq!((view.ledger, view.entry), (id.ledger_id, id.entry_id));

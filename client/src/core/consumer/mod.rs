@@ -440,8 +440,8 @@ impl Consumer {
     }
 
     /// Returns the total payload size of the messages in the receiver queue, in bytes.
-    #[must_use]
-    pub fn queued_bytes(&self) -> usize {
+    #[cfg(test)]
+    fn queued_bytes(&self) -> usize {
         self.queue
             .iter()
             .map(ReceiverQueueItem::payload_bytes)

@@ -79,6 +79,7 @@ impl ReceiverQueueItem {
         self.permits.join(permit);
     }
 
+    #[cfg(test)]
     pub(super) fn payload_bytes(&self) -> usize {
         let of_rest = |rest: &UndecodedBatchMessages| {
             let read = rest.places.iter().flat_map(|(_, at)| rest.reader(*at));
