@@ -26,15 +26,15 @@ use bytes::{Bytes, BytesMut};
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use vela_broker::engine::{
+use vela_codec::{Accounting, Cumulation, FrameDecoder, IN_PLACE_MIN, Sizes};
+use vela_engine::{
     ConnId, Engine, EngineConfig, Now, PerCoreMetadataCache, ServiceAddress, Settings,
     SocketReadMode,
 };
-use vela_broker::engine::{ConnectionOutput as _, PerCoreBrokerEngine as _};
-use vela_broker::store::log::{ShardLog, ShardLogConfig, ShardState};
-use vela_broker::store::wal::{Wal, WalEvent};
-use vela_codec::{Accounting, Cumulation, FrameDecoder, IN_PLACE_MIN, Sizes};
+use vela_engine::{ConnectionOutput as _, PerCoreBrokerEngine as _};
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode, over_share};
+use vela_log::wal::{Wal, WalEvent};
+use vela_log::{ShardLog, ShardLogConfig, ShardState};
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::client::say;
 use vela_test_support::memory::{MemoryWal, MemoryWalOptions};
@@ -98,7 +98,7 @@ impl PublishPathDriver {
                 ..ServiceAddress::default()
             },
             log_budget: shard.budget_bytes,
-            rates: Arc::new(vela_broker::runtime::RateLimiterRegistry::default()),
+            rates: Arc::new(vela_system::RateLimiterRegistry::default()),
         };
         let shards = vec![(
             0,
@@ -258,7 +258,7 @@ fn publish_all(driver: &mut PublishPathDriver, calls: &[Bytes]) {
 
 /// Creates a scalable topic with the subscription `s`, and returns its only segment.
 fn scalable(driver: &mut PublishPathDriver) -> &'static str {
-    let record = vela_broker::engine::scalable::ScalableTopic::new(1, 4, 0).write();
+    let record = vela_engine::scalable::ScalableTopic::new(1, 4, 0).write();
     let subscription = Bytes::from_static(br#"{"since":0,"queue":false}"#);
     let engine = &mut driver.engine;
     engine.metadata_changed("scalable/public/default/counted", Some(&record.into()));

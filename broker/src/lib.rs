@@ -18,20 +18,3 @@ pub mod runtime;
 pub use vela_config as config;
 pub use vela_runtime::logging;
 pub use vela_security::authentication;
-
-#[doc(hidden)]
-pub use vela_base::histogram;
-#[doc(hidden)]
-pub use vela_engine as engine;
-#[doc(hidden)]
-pub use vela_http as admin;
-#[doc(hidden)]
-pub use vela_security::tls;
-
-/// Stored state: the log of each shard, the metadata store and the lock of the data directory.
-#[doc(hidden)]
-pub mod store {
-    pub use vela_log as log;
-    pub use vela_log::{block, wal};
-    pub use vela_log_io::*;
-}

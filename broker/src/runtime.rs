@@ -8,12 +8,6 @@ pub use crate::offline::{
     Examined, Progress, copy_to_cluster, copy_to_directory, examine, migrate, reshard,
 };
 pub use vela_runtime::StartError;
-#[doc(hidden)]
-pub use vela_security::handshakes::TlsHandshaker;
-#[doc(hidden)]
-pub use vela_security::unauthenticated::UnauthenticatedConnStats;
-#[doc(hidden)]
-pub use vela_system::RateLimiterRegistry;
 
 /// The Git commit of the build, or empty if unknown. Only this crate embeds it, so that a new
 /// commit does not recompile the other crates.

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 
 use rustix::fs::{MemfdFlags, memfd_create};
-use vela_broker::config::{Conf, DEFINITIONS, Settings, resolve_with};
+use vela_config::{Conf, DEFINITIONS, Settings, resolve_with};
 
 /// Reads the input as the broker reads its configuration file. No broker is started with the result.
 pub fn run(data: &[u8]) {

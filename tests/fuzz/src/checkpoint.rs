@@ -1,6 +1,6 @@
 //! Checkpoints of a shard. The input is a checkpoint without its checksum, which is added here.
 
-use vela_broker::store::log::{Position, ShardState, TopicState, checkpoint};
+use vela_log::{Position, ShardState, TopicState, checkpoint};
 
 /// Decodes the checkpoint, and uses the state if it is accepted.
 pub fn run(data: &[u8]) {

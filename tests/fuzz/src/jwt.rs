@@ -9,9 +9,9 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use ring::hmac;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
-use vela_broker::authentication::Authenticator;
-use vela_broker::config::{Settings, definition};
-use vela_broker::engine::authentication::{Credentials, VerifiedIdentity};
+use vela_config::{Settings, definition};
+use vela_engine::authentication::{Credentials, VerifiedIdentity};
+use vela_security::authentication::Authenticator;
 
 const KEY: [u8; 32] = [1; 32];
 const OTHER_KEY: [u8; 32] = [2; 32];

@@ -1,8 +1,8 @@
 //! Replay of a shard's log. The input is a series of records, each preceded by its length in one byte; a length of zero ends a
 //! block. The blocks are built here, so their checksums are valid.
 
-use vela_broker::store::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool};
-use vela_broker::store::log::{LogRecord, recover};
+use vela_log::block::{BLOCK_LEN_MAX, Block, BlockBuilder, BufferPool};
+use vela_log::{LogRecord, recover};
 
 use super::checkpoint::{check_state, encode};
 

@@ -5,13 +5,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use vela_broker::store::block::PAGE;
-use vela_broker::store::log::Position;
-use vela_broker::store::log::sorted::{
+use vela_log::Position;
+use vela_log::block::PAGE;
+use vela_log::sorted::{
     EntryLookupTarget, IndexPageCache, ShardFileId, ShardFileSystem, SortedIndexRowReader,
     SortedTable, SortedTableQuery, SortedTableQueryResult, entries_of, run_to_completion,
 };
-use vela_broker::store::wal::WalError;
+use vela_log::wal::WalError;
 
 use super::recovery::next_record;
 
