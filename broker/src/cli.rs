@@ -209,8 +209,7 @@ pub fn interpret(
     let effective = config::resolve_with(&flags, &variables, conf)?;
     Ok(match name {
         "config" => Invocation::Config(effective, inner.get_flag("json")),
-        // A program that embeds the broker would treat `Reshard` as a real run, so a dry run is
-        // returned as `Broker`, and `repair::run` handles it.
+        // `repair::run` handles a dry run, like the other commands on stored data.
         "reshard" if !dry_run::is_set(inner) => Invocation::Reshard(effective),
         _ => Invocation::Broker(effective),
     })

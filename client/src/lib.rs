@@ -8,7 +8,7 @@
 //! [`core`] is the whole client as a state machine without IO. The rest of the crate is a thin
 //! tokio layer around it.
 //!
-//! This crate is stable: what the manual shows of it keeps working in later releases.
+//! What the README shows keeps working in later releases. Any release may change the other items.
 
 pub mod admission;
 pub mod auth;

@@ -8,7 +8,7 @@
 //!
 //! Protocol: <https://pulsar.apache.org/docs/next/developing-binary-protocol/>.
 //!
-//! This crate is stable: what the manual shows of it keeps working in later releases.
+//! This crate is internal: any release may change its API.
 
 pub mod batch;
 pub mod checksum;

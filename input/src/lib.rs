@@ -2,7 +2,7 @@
 //! with units, and text files in the encodings that editors, shells and spreadsheets produce. The
 //! crate also configures how these three programs resolve host names.
 //!
-//! This crate is stable: what the manual shows of it keeps working in later releases.
+//! This crate is internal: any release may change its API.
 
 mod host_names;
 mod text;

@@ -13,7 +13,7 @@
 //!   message.
 //! * [`FramePool`] admits the memory for partially received frames. Its clock is in milliseconds.
 //!
-//! This crate is stable: what the manual shows of it keeps working in later releases.
+//! This crate is internal: any release may change its API.
 
 pub mod account;
 pub mod bucket;

@@ -4,7 +4,7 @@
 //! message. The generated accessor of an optional enum then returns its default. `prost` does not
 //! check that required fields are present. `vela_codec::decode_command` does, using [`tables`].
 //!
-//! This crate is stable: what the manual shows of it keeps working in later releases.
+//! This crate is internal: any release may change its API.
 
 mod exact;
 pub mod tables;

@@ -8,9 +8,8 @@
 //! A dynamic setting may be set while the broker runs. That value overrides all others, also after
 //! a restart, until it is deleted: see [`DYNAMIC`].
 //!
-//! This crate is stable in part: what a program needs to start a broker, as `vela_broker::config`.
+//! This crate is internal: any release may change its API.
 
-#[doc(hidden)]
 pub mod access;
 mod cluster;
 mod conf;

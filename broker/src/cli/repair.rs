@@ -54,8 +54,7 @@ pub(super) fn commands() -> [Command; 2] {
 }
 
 /// Runs the subcommand in `matches` if it is a command on stored data, such as `vela check`.
-/// Returns `None` otherwise. A program that embeds the broker gets newly added commands through
-/// this call.
+/// Returns `None` otherwise.
 #[must_use]
 pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     let (name, outcome) = match matches.subcommand()? {

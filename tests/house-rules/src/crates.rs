@@ -1,4 +1,4 @@
-//! Which crate of the workspace may depend on which, and which are stable, as tests.
+//! Which crate of the workspace may depend on which, as tests.
 
 use crate::repository;
 
@@ -36,7 +36,10 @@ const LAYERS: &[&[&str]] = &[
 
 /// The folders of the workspace's crates.
 pub fn members() -> Vec<&'static str> {
-    workspace_list("members")
+    let manifest = std::fs::read_to_string(repository().join("Cargo.toml")).unwrap();
+    let (_, rest) = manifest.leak().split_once("\nmembers = [").unwrap();
+    let (list, _) = rest.split_once(']').unwrap();
+    list.split('"').skip(1).step_by(2).collect()
 }
 
 /// The name of the crate in a folder, without the prefix `vela-`.
@@ -44,13 +47,6 @@ pub fn crate_name(folder: &str) -> String {
     let manifest = std::fs::read_to_string(repository().join(folder).join("Cargo.toml")).unwrap();
     let (_, rest) = manifest.split_once("\nname = \"vela-").unwrap();
     rest.split_once('"').unwrap().0.to_owned()
-}
-
-fn workspace_list(key: &str) -> Vec<&'static str> {
-    let manifest = std::fs::read_to_string(repository().join("Cargo.toml")).unwrap();
-    let (_, rest) = manifest.leak().split_once(&format!("\n{key} = [")).unwrap();
-    let (list, _) = rest.split_once(']').unwrap();
-    list.split('"').skip(1).step_by(2).collect()
 }
 
 /// The workspace's crates that a manifest depends on, apart from its tests.
@@ -82,46 +78,6 @@ fn every_crate_depends_only_on_lower_layers() {
         }
     }
     assert_eq!(members.len(), LAYERS.concat().len(), "{members:?}");
-}
-
-#[test]
-fn every_crate_says_whether_it_is_stable() {
-    let (stable, in_part) = (workspace_list("stable"), workspace_list("stable-in-part"));
-    let members = members();
-    for folder in stable.iter().chain(&in_part) {
-        assert!(members.contains(folder), "{folder} is not a crate");
-    }
-    for folder in members {
-        let expected = if stable.contains(&folder) {
-            "stable"
-        } else if in_part.contains(&folder) {
-            "stable in part"
-        } else {
-            "internal"
-        };
-        let read = |file| std::fs::read_to_string(repository().join(folder).join(file));
-        let root = read("src/lib.rs").or_else(|_| read("src/main.rs")).unwrap();
-        let said: Vec<&str> = root
-            .lines()
-            .filter_map(|line| Some(line.strip_prefix("//! This crate is ")?.split_once(':')?.0))
-            .collect();
-        assert_eq!(
-            said,
-            [expected],
-            "the docs of {folder} need one line `//! This crate is {expected}: ...`"
-        );
-    }
-}
-
-#[test]
-fn a_stable_crate_depends_only_on_stable_ones() {
-    let stable = workspace_list("stable");
-    for folder in &stable {
-        let path = repository().join(folder).join("Cargo.toml");
-        for used in dependencies(&std::fs::read_to_string(path).unwrap()) {
-            assert!(stable.contains(&used), "{folder} must not depend on {used}");
-        }
-    }
 }
 
 #[test]

@@ -311,7 +311,7 @@ impl Record {
                 text(&self.values, name).is_empty()
             }
             // A non-default value without a source comes from an alternate token key setting, or
-            // from a program that embeds the broker.
+            // from settings that were built in code.
             (Source::Default, _) => {
                 definition(name).is_some_and(|it| it.get(&Settings::default()) != value)
             }

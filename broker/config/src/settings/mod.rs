@@ -52,10 +52,6 @@ macro_rules! settings {
         $name:literal $(in $low:literal..=$high:literal)? $(as $unit:literal)? $(aka $alias:literal)? $(, $dynamic:ident)?;
     )+) => {
         /// The value of every setting, as plain data.
-        ///
-        /// Build it from its default: `Settings { data_dir, ..Settings::default() }`. Each new
-        /// setting adds a field, so a literal or a pattern without `..` does not compile with later
-        /// releases.
         #[derive(Clone, PartialEq)]
         pub struct Settings {
             $( $(#[doc = $doc])+ pub $field: $type, )+
@@ -63,7 +59,6 @@ macro_rules! settings {
             pub sources: Sources,
             /// Not a user setting. Set for the internal broker of `vela undelete`, which shows
             /// policies but enforces none.
-            #[doc(hidden)]
             pub ignores_policies: bool,
         }
 

@@ -1,8 +1,7 @@
 //! The broker's runtime: the sockets, disk I/O, timers and core threads around the engine. This is
 //! the only crate that uses io_uring.
 //!
-//! This crate is internal: any release may change its API. Programs start a broker through
-//! `vela-broker`.
+//! This crate is internal: any release may change its API.
 
 // `println!` is denied because it panics if stdout is a closed pipe.
 #![cfg_attr(not(test), deny(clippy::print_stdout))]
