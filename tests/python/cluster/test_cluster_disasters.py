@@ -9,13 +9,10 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import cluster_with_minio
-from harness.regions import Region, Regions
 from helpers.bucket_rig import until
 from helpers.cluster_administrator import Administrator
 from helpers.cluster_load import Load
 from helpers.cluster_operations import destroy_and_restore
-from helpers.geo_topics import await_finding, namespace_of, new_topic, publish, read_until
-from helpers.scalable_topic import ScalableTopic
 from numbered import seeded
 
 pytestmark = [pytest.mark.restart, pytest.mark.long]
@@ -38,12 +35,6 @@ def started(binary, folder, *flags):
             yield cluster.start()
         finally:
             print(*(broker.log(30) for broker in cluster.brokers), sep="\n")
-
-
-def restart_as(cluster, broker, binary):
-    assert broker.stop() == 0
-    broker.use(binary).start()
-    cluster.settle()
 
 
 def disturb(cluster, load, rng):
@@ -84,19 +75,16 @@ def test_a_restore_has_all_that_was_confirmed_whenever_etcd_and_the_brokers_are_
 
 
 @needs_old_build
-def test_a_rolling_upgrade_fails_no_send_and_makes_the_cluster_restorable(vela_binary, tmp_path):
-    old = Path(os.environ["VELA_OLD_BIN"])
-
-    def restart(broker, binary):
-        restart_as(cluster, broker, binary)
+def test_an_upgrade_of_a_stopped_cluster_makes_it_restorable(vela_binary, tmp_path):
+    with started(Path(os.environ["VELA_OLD_BIN"]), tmp_path, LONG_LEASE) as cluster, Load(cluster) as load:
+        administrator = Administrator(load)
         load.await_progress(messages=50)
-
-    with started(old, tmp_path, LONG_LEASE) as cluster, Load(cluster, official=True) as load:
-        administrator, (first, second, last) = Administrator(load), cluster.by_age()
-        for broker, binary in [(first, vela_binary), (second, vela_binary), (last, old), (first, old), (first, vela_binary)]:
-            restart(broker, binary)
-        restart(last, vela_binary)
-        until(lambda: "upgraded to format 11" in last.log(1000), "the format has risen")
+        cluster.stop()
+        for broker in cluster.brokers:
+            broker.use(vela_binary).start()
+        cluster.settle()
+        load.await_progress(messages=50)
+        until(lambda: any("upgraded to format 11" in it.log(1000) for it in cluster.brokers), "the format has risen")
         until(lambda: cluster.objects("points"), "the cluster has a restore point")
         with pytest.raises(RuntimeError, match="the cluster has format 11"):
             cluster.add().start()
@@ -104,53 +92,8 @@ def test_a_rolling_upgrade_fails_no_send_and_makes_the_cluster_restorable(vela_b
         load.finish()
         cluster.binary = vela_binary
         destroy_and_restore(cluster)
-        load.check(allows_duplicates=False)
+        load.check()
         administrator.check()
-    print(f"{sum(len(topic.receipts) for topic in load.topics)} sends, none failed, lost or doubled")
-
-
-@needs_old_build
-def test_a_rolling_upgrade_allows_replication_and_migration_only_at_its_end(vela_binary, tmp_path):
-    with started(Path(os.environ["VELA_OLD_BIN"]), tmp_path, LONG_LEASE) as cluster, Regions(vela_binary, tmp_path) as regions:
-        source, target, (first, *others) = Region("standalone", cluster.brokers), regions.vela("b"), cluster.brokers
-        regions.join(source, target)
-        topic, both = new_topic(source, target, sources=[source]), [source.name, target.name]
-        space = namespace_of(topic)
-        calls = [("POST", f"{space}/replication", both), ("POST", f"{topic}/replication", both),
-                 ("PUT", f"{space}2", {"replication_clusters": both}),
-                 ("POST", "clusters/standalone/migrate", {"brokerServiceUrl": target.url})]
-        source.admin("PUT", topic)
-        restart_as(cluster, first, vela_binary)
-        for call in calls:
-            status, answer = source.call(*call)
-            assert (status, "upgraded" in str(answer)) == (412, True), answer
-        source.admin("POST", "namespaces/public/default/replication", [source.name])
-        for broker in others:
-            restart_as(cluster, broker, vela_binary)
-        await_finding(source, "replication-unconfirmed")
-        publish(source, topic, b"under the old list")
-        until(lambda: source.call(*calls[0])[0] == 200, "the format has risen")
-        for call in calls[1:]:
-            source.admin(*call)
-        publish(source, topic, b"after")
-        assert read_until(target, topic, b"after") == [b"after"]
-
-
-@needs_old_build
-def test_a_rolling_upgrade_allows_scalable_topics_only_at_its_end(vela_binary, tmp_path):
-    with started(Path(os.environ["VELA_OLD_BIN"]), tmp_path, LONG_LEASE) as cluster:
-        first, *others = cluster.brokers
-        topic, ordinary = ScalableTopic(first), ScalableTopic(first, "ordinary")
-        ordinary.admin("PUT", ordinary.ordinary)
-        restart_as(cluster, first, vela_binary)
-        for status, answer in topic.call("PUT"), ordinary.call("POST", "/migrate"):
-            assert (status, "upgraded" in str(answer)) == (412, True), answer
-        assert topic.outcome("SCALABLE_TOPIC_LOOKUP", topic.name) == "SCALABLE_TOPIC_UPDATE NotAllowedError"
-        for broker in others:
-            restart_as(cluster, broker, vela_binary)
-        until(lambda: topic.call("PUT")[0] == 204, "the format has risen")
-        ordinary.do("POST", "/migrate")
-        topic.publish(0, b"after")
 
 
 @pytest.mark.timeout(900)

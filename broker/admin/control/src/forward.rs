@@ -257,9 +257,9 @@ pub async fn answer(
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ListShardTopicsRequest {
     shards: Vec<u32>,
-    namespace: Option<String>,
-    /// The range of names to list. Brokers of earlier versions neither send nor honor this field.
-    range: Option<TopicNameRange>,
+    namespace: String,
+    /// The range of names to list.
+    range: TopicNameRange,
 }
 
 /// Returns the topic listing of every shard in the cluster exactly once, as reported by the shard's
@@ -282,11 +282,10 @@ pub(crate) async fn inventory(
         }
         let me = map.me;
         let asked = by_owner.into_iter().map(|(id, shards)| async move {
-            let (namespace, range) = (Some(namespace.to_owned()), Some(range.clone()));
             let wanted = ListShardTopicsRequest {
                 shards,
-                namespace,
-                range,
+                namespace: namespace.to_owned(),
+                range: range.clone(),
             };
             match id == me {
                 true => own_inventory(cores, wanted)
@@ -330,11 +329,8 @@ pub async fn own_inventory(
 ) -> Result<Vec<ShardTopicList>> {
     let limits = cores.limits();
     let asked = cores.ids().map(|core| {
-        let (shards, namespace) = (shards.clone(), namespace.clone());
-        let request = match range.clone() {
-            Some(range) => AdminRequest::InventoryPage { shards, range },
-            None => AdminRequest::Inventory { shards, namespace },
-        };
+        let (shards, range) = (shards.clone(), range.clone());
+        let request = AdminRequest::InventoryPage { shards, range };
         cores.host.ask_core(core, request, limits)
     });
     let mut all = Vec::new();
@@ -344,9 +340,7 @@ pub async fn own_inventory(
             other => return Err(error::unexpected(&other)),
         }
     }
-    if let Some(namespace) = namespace
-        && shards.iter().any(|it| cores.routing.is_stuck(*it))
-    {
+    if shards.iter().any(|it| cores.routing.is_stuck(*it)) {
         let end = cores
             .host
             .sleep(limits.deadline_ms.saturating_sub(cores.host.now_ms()));

@@ -2,7 +2,7 @@
 //! a name ensures that the name has only one kind.
 
 use crate::partitioned::StoredPartitionedTopic;
-use crate::{ControlPlane, ControlPlaneErrorKind, Result, error, scalable};
+use crate::{ControlPlane, Result, error, scalable};
 use vela_engine::admin::{AdminResponse, TopicCreationSpec, TopicRequest};
 use vela_engine::name::TopicName;
 
@@ -55,24 +55,6 @@ pub(crate) async fn ask_owner(
     name: &TopicName,
     definition: &TopicCreationSpec,
 ) -> Result<AdminResponse> {
-    match control
-        .cores
-        .ask(name, TopicRequest::Define(definition.clone()))
-        .await
-    {
-        // The shard's broker runs an earlier release that cannot reserve topic names, so write the
-        // topic definition directly to the metadata store.
-        Err(error) if error.kind() == ControlPlaneErrorKind::Incompatible => {
-            let (key, value) = definition.entry(name);
-            let is_stored = matches!(resolve(control, name).await?, TopicNameKind::Absent)
-                && control.store.namespace(name.namespace()).await?.is_some()
-                && control.host.put(key, value, Some(0)).await?.is_some();
-            Ok(if is_stored {
-                AdminResponse::Done
-            } else {
-                AdminResponse::Exists
-            })
-        }
-        outcome => outcome,
-    }
+    let request = TopicRequest::Define(definition.clone());
+    control.cores.ask(name, request).await
 }

@@ -162,14 +162,7 @@ fn size(names: &[String]) -> usize {
 
 /// Merges the shards' pages of topic names into one sorted list, cut off at the first name after
 /// which some shard may have more. Also returns that cutoff name, if there is one.
-fn merge(mut shards: Vec<ShardTopicList>, range: &TopicNameRange) -> (Vec<String>, Option<String>) {
-    for shard in &mut shards {
-        // A broker of an earlier release ignores the name range and sends all topics of the
-        // namespace.
-        shard
-            .topics
-            .retain(|name| name.starts_with(&range.prefix) && *name > range.after);
-    }
+fn merge(shards: Vec<ShardTopicList>, range: &TopicNameRange) -> (Vec<String>, Option<String>) {
     let full = shards
         .iter()
         .filter(|shard| size(&shard.topics) >= range.bytes);
@@ -196,11 +189,7 @@ mod tests {
             topics: names.split(' ').map(str::to_owned).collect(),
             damage: None,
         };
-        let of_earlier_version = shard("p0 p1 p4 p7 p8 n1");
-        let (names, last) = merge(
-            vec![shard("p3 p5"), shard("p2"), of_earlier_version],
-            &range,
-        );
+        let (names, last) = merge(vec![shard("p3 p5"), shard("p2"), shard("p4 p7")], &range);
         assert_eq!(
             (names.join(" ").as_str(), last.as_deref()),
             ("p2 p3 p4 p5", Some("p5"))

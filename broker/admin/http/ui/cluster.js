@@ -16,14 +16,12 @@ function brokerName(row) {
 }
 
 export function brokersCard(brokers, nowMs, aside) {
-  // A broker that has given no report has no figures, and one of an earlier version no vitals.
+  // A broker that has given no report has no figures.
   const of = (part, label, cell) => ({ label, cell: (row) => (row[part] ? cell(row[part], row) : "–") });
   const gauge = (text, used, limit, title) => h("div.gauge", { title }, text, meter([["inbound", used]], limit || used));
-  const version = ({ vitals, totals }) =>
-    (vitals ? [vitals.version, h("p.note", null, vitals.commit.slice(0, 8))] : totals ? "earlier" : "–");
   return card("Brokers", aside, table([
     { label: "Broker", text: true, cell: brokerName },
-    { label: "Version", cell: version },
+    of("vitals", "Version", ({ version, commit }) => [version, h("p.note", null, commit.slice(0, 8))]),
     of("vitals", "Up", ({ startedMs }) => duration(Math.max(0, nowMs - startedMs))),
     of("vitals", "CPU", ({ cpuPercent: used, cpuLimit: limit }) =>
       gauge(`${count((100 * used) / (limit || 100))} %`, used, limit, `of ${plural(limit / 100, "CPU")}`)),

@@ -31,7 +31,7 @@ export function subscriptions({ tenant, search = "", sort = BACKLOG.key, offset 
       heading("Subscriptions", [search && `${count(data.matching)} of `,
         plural(data.totals.subscriptions, "subscription"), tenant && ` of tenant ${tenant}`]),
       data.unlisted > 0 && h("p.warning", null, `This list lacks ${plural(data.unlisted, "subscription")} of single `,
-        "topics or partitions: a broker runs an earlier version, or has too many. Each topic shows all of its own."),
+        "topics or partitions: a broker has too many. Each topic shows all of its own."),
       data.idle > 0 && h("p.note", null, `Not listed: ${plural(data.idle, "subscription")} of idle topics.`),
       (data.matching > 0 || !data.idle) && h("div.card", null, data.matching ? pagedTable(COLUMNS, data, sort, address)
         : empty(search ? `No subscription or topic has “${search}” in its name.` : "No subscriptions yet.")),

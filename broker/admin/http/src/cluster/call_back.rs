@@ -12,8 +12,6 @@ use std::time::Duration;
 use futures_util::future::select_ok;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
-use vela_control::ControlPlaneErrorKind;
-use vela_control::host::PeerBrokerCallError;
 use vela_engine::cluster::BrokerId;
 
 use super::peers::PeerBrokerClient;
@@ -56,15 +54,11 @@ async fn ask(peers: &PeerBrokerClient, deadline: Instant) -> Result<(), String> 
     let (me, mut calls) = (map.me, Vec::new());
     for id in map.brokers.iter().map(|it| it.id).filter(|id| *id != me) {
         calls.push(Box::pin(async move {
-            match peers.call(id, CALL_BACK, &me, deadline).await {
-                // Treat as success: earlier releases do not support this call.
-                Err(PeerBrokerCallError::Answered(error))
-                    if error.kind() == ControlPlaneErrorKind::Unsupported =>
-                {
-                    Ok(())
-                }
-                outcome => outcome.unwrap_or_else(|error| Err(error.to_string())),
-            }
+            let answer: Result<(), String> = peers
+                .call(id, CALL_BACK, &me, deadline)
+                .await
+                .map_err(|error| error.to_string())?;
+            answer
         }));
     }
     if calls.is_empty() || peers.cluster.is_leader() {
@@ -82,15 +76,8 @@ pub(super) async fn answer(
 }
 
 async fn ping(peers: &PeerBrokerClient, broker: BrokerId) -> Result<(), String> {
-    match peers
-        .call(broker, PING, &(), Instant::now() + LIMIT / 2)
-        .await
-    {
-        // Treat as success: earlier releases do not support this call.
-        Err(PeerBrokerCallError::Answered(error))
-            if error.kind() == ControlPlaneErrorKind::Unsupported => {}
-        outcome => outcome.map_err(|error| error.to_string())?,
-    }
+    let call = peers.call(broker, PING, &(), Instant::now() + LIMIT / 2);
+    let () = call.await.map_err(|error| error.to_string())?;
     peers.cluster.node.note_called(broker);
     Ok(())
 }

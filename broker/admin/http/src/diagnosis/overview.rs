@@ -28,7 +28,7 @@ use serde_json::{Map, Value, json};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vela_control::forward::owner;
-use vela_engine::admin::diagnosis::{DiagnosisFilter, WaitSeverity};
+use vela_engine::admin::diagnosis::DiagnosisFilter;
 use vela_engine::metadata::PartitionedTopic;
 use vela_engine::name::{SEGMENT_SCHEME, TopicName};
 use vela_engine::scalable::ScalableTopic;
@@ -342,12 +342,8 @@ async fn shared_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiEr
 pub(crate) struct BrokerDashboardSummary {
     time_ms: u64,
     rows: Vec<DashboardStatsRow>,
-    /// The web UI's statistics of each subscription. `None` if the sending broker runs an earlier
-    /// version.
-    subscriptions: Option<Vec<DashboardStatsRow>>,
-    #[serde(default)]
+    subscriptions: Vec<DashboardStatsRow>,
     idle: Vec<DashboardStatsRow>,
-    #[serde(default)]
     events: Vec<BrokerHistoryEvent>,
     broker: Value,
 }
@@ -359,7 +355,7 @@ pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerDashboardSummary, A
         time_ms: snapshot.time_ms,
         rows: snapshot.survey.partitions.clone(),
         idle: snapshot.survey.idle.clone(),
-        subscriptions: Some(subscriptions.cloned().collect()),
+        subscriptions: subscriptions.cloned().collect(),
         events: api.diagnostics.history.lock().await.events(),
         broker: snapshot.broker.clone(),
     })
@@ -367,16 +363,7 @@ pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerDashboardSummary, A
 
 impl BrokerDashboardSummary {
     fn add_rows_to(mut self, survey: &mut DashboardRowSet) {
-        match self.subscriptions {
-            Some(rows) => survey.subscriptions.extend(rows),
-            // Brokers of earlier versions send no subscription rows, and include the health of the
-            // subscriptions in the topic's health.
-            None => {
-                for row in self.rows.iter_mut().filter(|row| row.rates[0] > 0.0) {
-                    row.subscription_state = row.state.take_if(|it| *it != WaitSeverity::Slowed);
-                }
-            }
-        }
+        survey.subscriptions.append(&mut self.subscriptions);
         survey.partitions.append(&mut self.rows);
         survey.idle.append(&mut self.idle);
     }

@@ -133,16 +133,10 @@ impl ShardRequestTransport for HttpControlPlaneEnv {
         call: &ForwardedShardRequest,
         limits: AdminCallDeadlineAndQuotaOwner,
     ) -> Result<AdminResponse, PeerBrokerCallError> {
-        if call.fence.is_some() {
-            match self.call(to, FENCED_SHARD, call, limits).await {
-                // Fall back to a call without the check that the multi-step operation is still
-                // stored, which brokers of earlier versions do not support.
-                Err(PeerBrokerCallError::Answered(error))
-                    if error.kind() == ControlPlaneErrorKind::Unsupported => {}
-                outcome => return outcome,
-            }
+        match call.fence {
+            Some(_) => self.call(to, FENCED_SHARD, call, limits).await,
+            None => self.call(to, SHARD, &call.request, limits).await,
         }
-        self.call(to, SHARD, &call.request, limits).await
     }
 
     async fn call_inventory(

@@ -11,7 +11,6 @@ use super::rewrite::rewrite;
 use super::{ClusterIntegrityResult, ClusterStorageClients, RepairCommandHooks, catalog, local};
 use crate::format::{META, SHARDS, ShardRecord, key};
 use crate::points::{ClusterRestorePoint, RestorePointDeletionLock};
-use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 /// Maximum number of attempts to repair a shard whose record keeps changing concurrently.
@@ -19,20 +18,6 @@ const ATTEMPTS: usize = 5;
 /// Number of restore points that a repair stores. Two are needed because a restore can fall back to
 /// the second-newest point.
 const POINTS: usize = 2;
-
-fn refuse_earlier_versions(replica: &MetadataMirror) -> Result<(), ObjectStoreError> {
-    let mut running = replica
-        .brokers
-        .keys()
-        .filter_map(|id| replica.journals.get(id));
-    match running.find(|(journal, _)| journal.format < 2) {
-        None => Ok(()),
-        Some((journal, _)) => Err(ObjectStoreError::Refused(format!(
-            "broker {} has an earlier version, which cannot release shards for a repair: upgrade it, or stop it",
-            journal.name
-        ))),
-    }
-}
 
 /// Asks the running owners of damaged shards to store their in-memory state, and checks those
 /// shards again. This discards no data and interrupts no client.
@@ -55,7 +40,6 @@ pub async fn save<B: Bucket + 'static>(
         return Ok(());
     }
     let before = ShardStateReader::read(access).await?.replica;
-    refuse_earlier_versions(&before)?;
     ClusterRepairLock::during(&access.etcd, &access.storage.0, async |claim| {
         claim.ask(&request).await
     })
@@ -128,7 +112,6 @@ async fn repair_shards<B: Bucket + 'static, E: CoordinationStore>(
         .iter()
         .filter_map(|it| findings.shards.get_key_value(it))
     {
-        refuse_earlier_versions(&logs.replica)?;
         for _ in 0..ATTEMPTS {
             if attempt(examiner, logs, claim, *shard, &finding.report).await? {
                 continue 'shards;

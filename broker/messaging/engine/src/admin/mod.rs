@@ -155,16 +155,8 @@ pub enum AdminRequest {
         /// The namespace whose topics are listed.
         namespace: String,
     },
-    /// Lists the given shards that this core currently owns, with their topics. Answered by
-    /// [`AdminResponse::Inventory`].
-    Inventory {
-        /// The numbers of the shards to list.
-        shards: Vec<u32>,
-        /// The namespace whose topics are listed, if any.
-        namespace: Option<String>,
-    },
-    /// Lists the topics of the given shards like `Inventory`, but returns a bounded number of topic
-    /// names per shard.
+    /// Lists the given shards that this core currently owns, each with a bounded number of topic
+    /// names. Answered by [`AdminResponse::Inventory`].
     InventoryPage {
         /// The numbers of the shards to list.
         shards: Vec<u32>,

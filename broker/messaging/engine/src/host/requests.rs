@@ -6,8 +6,7 @@ use std::sync::Arc;
 use super::PerCoreShardRegistry;
 use crate::admin::diagnosis::{DiagnosisFindingsPage, DiagnosisQuery};
 use crate::admin::{
-    AdminRequest, AdminResponder, AdminResponse, ShardTopicList, TopicMetricsPage, TopicNameRange,
-    TopicPageToken,
+    AdminRequest, AdminResponder, AdminResponse, TopicMetricsPage, TopicNameRange, TopicPageToken,
 };
 use crate::context::EngineContext;
 use crate::message::{
@@ -214,7 +213,6 @@ impl PerCoreShardRegistry {
                 return self.admin(engine, responder.fenced(intent), *request, now);
             }
             AdminRequest::Topics { namespace } => self.namespace_topics(&namespace),
-            AdminRequest::Inventory { shards, namespace } => self.inventory(&shards, namespace),
             AdminRequest::InventoryPage { shards, range } => self.inventory_page(&shards, &range),
             AdminRequest::Metrics {
                 from,
@@ -278,20 +276,6 @@ impl PerCoreShardRegistry {
     fn inventory_page(&self, shards: &[ShardId], range: &TopicNameRange) -> AdminResponse {
         let here = shards.iter().filter_map(|number| self.get(*number));
         AdminResponse::Inventory(here.map(|shard| shard.inventory(range)).collect())
-    }
-
-    fn inventory(&self, shards: &[ShardId], namespace: Option<String>) -> AdminResponse {
-        let prefixes = namespace.map(|name| TopicDomain::ALL.map(|domain| domain.prefix(&name)));
-        let found = shards.iter().filter_map(|number| {
-            let shard = self.get(*number)?;
-            let names = prefixes.iter().flatten().flat_map(|it| shard.names(it));
-            Some(ShardTopicList {
-                shard: *number,
-                topics: names.map(|name| name.to_string()).collect(),
-                damage: shard.out_of_service(),
-            })
-        });
-        AdminResponse::Inventory(found.collect())
     }
 
     /// Returns the full names of this core's topics that begin with `prefix`.
