@@ -54,19 +54,30 @@ const UPLOAD_MS: u64 = 60_000;
 /// milliseconds.
 const MARK_MS: u64 = 30_000;
 
-/// The beginning of every message that reports evidence of a rollback.
-const STALE_STORE: &str = "the metadata store is older than the bucket";
+/// The failure of a check for a rollback.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RollbackCheckError {
+    /// The metadata store has lost changes. The message gives the evidence and the remedy.
+    #[error("{0}")]
+    RolledBack(String),
+    /// The check has no result. Even a refusal, such as a rejected login, may be temporary.
+    #[error(transparent)]
+    Undecided(#[from] ObjectStoreError),
+}
 
-/// Returns whether an error is evidence of a rollback. Other refusals, such as a rejected login,
-/// may be temporary.
-fn is_stale_store(error: &ObjectStoreError) -> bool {
-    matches!(error, ObjectStoreError::Refused(text) if text.starts_with(STALE_STORE))
+impl From<RollbackCheckError> for ObjectStoreError {
+    fn from(error: RollbackCheckError) -> Self {
+        match error {
+            RollbackCheckError::RolledBack(message) => Self::Refused(message),
+            RollbackCheckError::Undecided(error) => error,
+        }
+    }
 }
 
 /// Returns the operator-facing error message for a metadata store that was rolled back.
 pub(crate) fn stale_store_message(evidence: &str) -> String {
     format!(
-        "{STALE_STORE}, as after a restore from a snapshot or the \
+        "the metadata store is older than the bucket, as after a restore from a snapshot or the \
          promotion of a standby that lagged: {evidence}. Its records would lose acknowledged \
          messages. When all brokers have stopped, refill it with `vela restore` and --force"
     )
@@ -137,20 +148,25 @@ async fn last_stamp(
 /// of the cluster.
 ///
 /// # Errors
-/// Returns `Refused` if the metadata store is older, or the error of a failed request.
+/// Returns `RolledBack` if the metadata store is older, or the error of a failed request.
 pub(crate) async fn check_journals(
     etcd: &impl CoordinationStore,
     bucket: &BucketClient<impl Bucket>,
-) -> Result<(), ObjectStoreError> {
-    let refuse = |evidence: String| Err(ObjectStoreError::Refused(stale_store_message(&evidence)));
+) -> Result<(), RollbackCheckError> {
+    let refuse = |evidence: String| {
+        Err(RollbackCheckError::RolledBack(stale_store_message(
+            &evidence,
+        )))
+    };
     let (cluster, open) = (read_record(etcd).await?, |url: &str| {
         bucket.0.open(url).map(BucketClient)
     });
     if let Some(reason) = read_key(etcd, &ended_key(cluster.generation)).await? {
-        let reason = String::from_utf8_lossy(&reason).into_owned();
-        return match reason.starts_with(STALE_STORE) {
-            true => Err(ObjectStoreError::Refused(reason)),
-            false => refuse(reason),
+        // A broker that finds a rollback stores its message in the key. A restore stores no value.
+        let message = String::from_utf8_lossy(&reason).into_owned();
+        return match message.is_empty() {
+            true => refuse("a restore has ended its generation".into()),
+            false => Err(RollbackCheckError::RolledBack(message)),
         };
     }
     let (storage, founding) = (open("")?, open(&cluster.journal_url)?);
@@ -181,10 +197,12 @@ pub(crate) async fn check_start(
     bucket: &BucketClient<impl Bucket>,
     cluster: &ClusterRecord,
     own_url: &str,
-) -> Result<(), ObjectStoreError> {
+) -> Result<(), RollbackCheckError> {
     let url = cluster.journal_url.as_str();
     match check_journals(etcd, bucket).await {
-        Err(error) if error.is_failed_request() && !url.is_empty() && url != own_url => {
+        Err(RollbackCheckError::Undecided(error))
+            if error.is_failed_request() && !url.is_empty() && url != own_url =>
+        {
             tracing::warn!(url, %error, "the metadata store is not compared with the former journalUrl");
             Ok(())
         }

@@ -12,7 +12,7 @@ use crate::BrokerId;
 use crate::format::{CLUSTER, ClusterRecord, JournalRecord, ShardRecord};
 use crate::join::etcd_error;
 use crate::replica::{MetadataMirror, record};
-use crate::rollback::stale_store_message;
+use crate::rollback::{RollbackCheckError, stale_store_message};
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 
 /// The metadata store key of the restore point [`RestorePointIdSequence`].
@@ -298,15 +298,15 @@ pub async fn newest_after(
     Ok((points.last().copied()).filter(|id| RestorePointIdSequence::from(*id) > counter))
 }
 
-/// Fails with `Refused` if the bucket has a restore point beyond the metadata store's counter,
+/// Fails with `RolledBack` if the bucket has a restore point beyond the metadata store's counter,
 /// which means that the store was rolled back.
 pub(crate) async fn refuse_older_etcd(
     etcd: &impl CoordinationStore,
     bucket: &BucketClient<impl Bucket>,
-) -> Result<(), ObjectStoreError> {
+) -> Result<(), RollbackCheckError> {
     match newest_after(bucket, RestorePointIdSequence::read(etcd).await?).await? {
         Some(id) if RestorePointIdSequence::read(etcd).await? < id.into() => {
-            Err(ObjectStoreError::Refused(unknown_point(id)))
+            Err(RollbackCheckError::RolledBack(unknown_point(id)))
         }
         _ => Ok(()),
     }

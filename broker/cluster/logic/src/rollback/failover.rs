@@ -18,7 +18,7 @@ use futures_util::future::select;
 use vela_base::format::Feature;
 use vela_object_store::ObjectStoreError;
 
-use super::{check_start, is_stale_store, stale_store_message, stamp_in};
+use super::{RollbackCheckError, check_start, stale_store_message, stamp_in};
 use crate::format::{ClusterRecord, STAMP, key};
 use crate::generation::ended_key;
 use crate::host::ClusterNodeEnvironment;
@@ -108,14 +108,14 @@ fn unavailable(error: CoordinationStoreError) -> ObjectStoreError {
     ObjectStoreError::Local(error.to_string())
 }
 
-/// Fails with `Refused` if the metadata store is behind the global revision and the `stamp` key's
+/// Fails with `RolledBack` if the metadata store is behind the global revision and the `stamp` key's
 /// revision that this broker has seen, either `now` or when any later PostgreSQL server in
 /// `servers` became active.
 fn compare<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     servers: &[KeyValueEntry],
     now: (u64, u64),
-) -> Result<(), ObjectStoreError> {
+) -> Result<(), RollbackCheckError> {
     let guard = node.etcd.guard();
     let Some(own) = guard.binding.record.borrow().clone() else {
         return Ok(());
@@ -127,10 +127,12 @@ fn compare<H: ClusterNodeEnvironment>(
     let is_behind = |(revision, stamp)| revision < guard.revision.get() || stamp < guard.stamp();
     if later.chain([now]).any(is_behind) || (servers.len() < SERVERS_MAX && !servers.contains(&own))
     {
-        return Err(ObjectStoreError::Refused(stale_store_message(&format!(
-            "its new server has lost changes up to revision {}",
-            guard.revision.get()
-        ))));
+        return Err(RollbackCheckError::RolledBack(stale_store_message(
+            &format!(
+                "its new server has lost changes up to revision {}",
+                guard.revision.get()
+            ),
+        )));
     }
     Ok(())
 }
@@ -139,8 +141,10 @@ fn compare<H: ClusterNodeEnvironment>(
 /// use it.
 ///
 /// # Errors
-/// Returns `Refused` if the server has lost changes, or the error of a failed request.
-async fn verify<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> Result<(), ObjectStoreError> {
+/// Returns `RolledBack` if the server has lost changes, or the error of a failed request.
+async fn verify<H: ClusterNodeEnvironment>(
+    node: &ClusterNode<H>,
+) -> Result<(), RollbackCheckError> {
     let guard = node.etcd.guard();
     let (store, binding) = (&guard.etcd, &guard.binding);
     while !binding.is_verified.get() {
@@ -199,12 +203,13 @@ pub(crate) async fn connect<H: ClusterNodeEnvironment>(
         .binding
         .is_verified
         .set(!cluster.allows(Feature::RegionState));
-    verify(node).await.map(|()| cluster)
+    verify(node).await?;
+    Ok(cluster)
 }
 
 async fn compare_with_bucket<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-) -> Result<(), ObjectStoreError> {
+) -> Result<(), RollbackCheckError> {
     let store = &node.etcd.guard().etcd;
     let compare = async {
         let cluster = read_record(store).await?;
@@ -234,7 +239,7 @@ pub(super) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
             return;
         }
         let error = match verify(&node).await {
-            Err(error) if is_stale_store(&error) => return guard.stop(error.to_string()),
+            Err(RollbackCheckError::RolledBack(message)) => return guard.stop(message),
             outcome => outcome.err(),
         };
         record_retry_outcome(
@@ -278,7 +283,7 @@ pub(super) async fn stop_all<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
         if store.bind().await.map_err(etcd_error)? != stale {
             guard.binding.is_verified.set(false);
             match Box::pin(verify(node)).await {
-                Err(error) if is_stale_store(&error) => {}
+                Err(RollbackCheckError::RolledBack(_)) => {}
                 outcome => return outcome,
             }
         }
@@ -295,7 +300,7 @@ pub(super) async fn stop_all<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
                 .await
                 .map_err(etcd_error)?;
         }
-        Ok::<_, ObjectStoreError>(())
+        Ok::<_, RollbackCheckError>(())
     };
     while guard.binding.has_server()
         && let Err(error) = mark().await
