@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vela_base::backoff::Backoff;
-use vela_engine::admin::replication::ReplicationFailureStage;
+use vela_engine::admin::replication::{ReplicationFailureStage, ReplicatorState};
 use vela_engine::name::{TopicDomain, TopicName};
 use vela_log::Position;
 use vela_proto::{BaseCommand, CommandCloseProducer, ServerError};
@@ -71,6 +71,7 @@ pub(crate) struct ReplicatorFailure {
     pub(crate) cause: ReplicationFailureStage,
     pub(crate) text: String,
     pub(crate) entry: Option<Position>,
+    is_over_quota: bool,
 }
 
 impl ReplicatorFailure {
@@ -79,6 +80,7 @@ impl ReplicatorFailure {
             cause,
             text: text.as_ref().chars().take(TEXT_MAX).collect(),
             entry: None,
+            is_over_quota: false,
         }
     }
 
@@ -87,7 +89,14 @@ impl ReplicatorFailure {
         code: ServerError,
         message: &str,
     ) -> Self {
-        Self::new(cause, format!("{}: {message}", code.as_str_name()))
+        Self {
+            is_over_quota: matches!(
+                code,
+                ServerError::ProducerBlockedQuotaExceededError
+                    | ServerError::ProducerBlockedQuotaExceededException
+            ),
+            ..Self::new(cause, format!("{}: {message}", code.as_str_name()))
+        }
     }
 
     /// Creates the failure for an error or other unexpected command that arrived instead of the
@@ -110,6 +119,15 @@ impl ReplicatorFailure {
     pub(crate) fn at(self, entry: Position) -> Self {
         let entry = Some(entry);
         Self { entry, ..self }
+    }
+
+    pub(crate) fn into_state(self) -> ReplicatorState {
+        ReplicatorState::Waiting {
+            cause: self.cause,
+            text: self.text,
+            entry: self.entry,
+            is_over_quota: self.is_over_quota,
+        }
     }
 }
 

@@ -534,11 +534,7 @@ impl Replicator {
 
     /// Reports why the replicator is waiting. A non-persistent topic drops its buffered entries,
     /// because the wait may be long.
-    pub(crate) fn wait(
-        &mut self,
-        cx: &mut ReplicatorContext,
-        ReplicatorFailure { cause, text, entry }: ReplicatorFailure,
-    ) {
+    pub(crate) fn wait(&mut self, cx: &mut ReplicatorContext, fault: ReplicatorFailure) {
         if self
             .reader
             .as_ref()
@@ -546,7 +542,7 @@ impl Replicator {
         {
             self.close_reader(cx);
         }
-        self.report(cx, ReplicatorState::Waiting { cause, text, entry });
+        self.report(cx, fault.into_state());
     }
 
     /// Logs a failure. A transient failure, such as a topic move, is logged only at `debug` level.

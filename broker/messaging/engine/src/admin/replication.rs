@@ -108,6 +108,9 @@ pub enum ReplicatorState {
         text: String,
         /// The entry that cannot be replicated, if a single entry causes the failure.
         entry: Option<Position>,
+        /// Whether the target's backlog quota is the cause. A broker of 0.4.0 omits this field.
+        #[serde(default)]
+        is_over_quota: bool,
     },
 }
 

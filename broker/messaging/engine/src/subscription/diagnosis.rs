@@ -209,8 +209,12 @@ impl Subscription {
                 0,
             ));
         }
-        if let Some((ReplicatorState::Waiting { cause, text, entry }, since_ms)) =
-            replicator.state()
+        if let Some((
+            ReplicatorState::Waiting {
+                cause, text, entry, ..
+            },
+            since_ms,
+        )) = replicator.state()
         {
             let (step, text, entry) = (*cause, text.clone(), *entry);
             let cause = WaitReason::Replicator(ReplicatorWaitReason::Failed { step, text, entry });

@@ -149,6 +149,7 @@ fn a_refused_entry_is_named_until_it_is_skipped() {
         cause: ReplicationFailureStage::Entry,
         text: "€".repeat(length),
         entry: Some(position),
+        is_over_quota: false,
     };
     let since_ms = world.now.wall_ms;
     report(&mut world, waiting(1));

@@ -132,11 +132,9 @@ impl Replicator {
         }
     }
 
-    /// Returns whether the target's backlog quota is blocking replication. The status text starts
-    /// with the name of the target's error.
+    /// Returns whether the target's backlog quota is blocking replication.
     pub(crate) fn waits_for_quota(&self) -> bool {
-        matches!(self.state(), Some((ReplicatorState::Waiting { text, .. }, _))
-            if text.starts_with("ProducerBlockedQuotaExceeded"))
+        matches!(self.state(), Some((ReplicatorState::Waiting { is_over_quota, .. }, _)) if *is_over_quota)
     }
 
     /// Returns whether the replication sender has work to do. A new replicator connects even
