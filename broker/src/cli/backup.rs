@@ -61,7 +61,7 @@ fn size(bytes: u64) -> String {
 
 fn explain(error: BucketError) -> String {
     match error {
-        BucketError::Absent(_) | BucketError::Damaged(_) => {
+        BucketError::Absent(_) | BucketError::Damaged(_) | BucketError::Incomplete(_) => {
             format!(
                 "{error}. An older restore point may be intact (--list, --at), and --salvage fetches what is left"
             )

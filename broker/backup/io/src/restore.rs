@@ -215,7 +215,7 @@ async fn download(
     for offset in (0..file.bytes()).step_by(STEP_BYTES) {
         let read = stored.read(id, offset, STEP_BYTES).await.map_err(failed)?;
         if let Some(damage) = read.damage.filter(|_| mode != RestoreMode::Salvage) {
-            return Err(loss(file, &damage));
+            return Err(ObjectStoreError::Incomplete(damage));
         }
         count(read.bytes.len() as u64);
         out.write_all(&read.bytes).map_err(at(path))?;
@@ -231,20 +231,6 @@ fn failed(error: WalError) -> ObjectStoreError {
         WalError::Bucket(why) => ObjectStoreError::Failed(why),
         other => local_error(other),
     }
-}
-
-/// Converts the text `damage` back into the typed error for the missing or damaged object of `file`
-/// that it names.
-fn loss(file: &BackupFileEntry, damage: &str) -> ObjectStoreError {
-    let objects = file.runs.iter().flat_map(|run| run.objects());
-    let names = objects.map(|it| it.object.to_string());
-    let mut losses = names.flat_map(|it| {
-        [
-            ObjectStoreError::Absent(it.clone()),
-            ObjectStoreError::Damaged(it),
-        ]
-    });
-    (losses.find(|it| it.to_string() == damage)).unwrap_or_else(|| local_error(damage))
 }
 
 /// Builds the contents of the restored metadata store. Ledger ids and log epoch numbers continue

@@ -48,6 +48,9 @@ pub enum ObjectStoreError {
     /// The object's bytes do not match its checksums.
     #[error("object {0} of the bucket does not match its checksum")]
     Damaged(String),
+    /// A part of a stored file is lost. The message names the missing or damaged object.
+    #[error("{0}")]
+    Incomplete(String),
     /// The data directory cannot be read or written.
     #[error("{0}")]
     Local(String),
