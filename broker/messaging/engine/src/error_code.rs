@@ -32,6 +32,11 @@ pub(crate) const BATCH_IN_TRANSACTION: (ServerError, &str) = (
      set DisableBatching on producers that send in transactions",
 );
 
+/// The part of a `ProducerBusy` message which says that the producer's name is in use. The protocol
+/// has the same code for a topic's limits, and no other field. The REST gateway of another broker
+/// may read it, so it is part of the protocol and must not be reworded.
+pub const PRODUCER_NAME_IN_USE: &str = "is already connected to topic";
+
 /// Returns whether a client reopens its producer after a SEND_ERROR, and resends from that message on.
 pub(crate) fn causes_resend(error: ServerError) -> bool {
     matches!(error, TEMPORARY | OF_REPLICATOR)

@@ -35,6 +35,7 @@ mod peers;
 mod places;
 mod shard;
 mod timers;
+pub use error_code::PRODUCER_NAME_IN_USE;
 pub use vela_config::endpoints as listeners;
 pub mod message;
 pub mod metadata;

@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use vela_base::backoff::Backoff;
 use vela_client::{Client, Error, MessageId, Producer, SchemaInfo, SendFuture};
 use vela_control::partitioned::partition;
+use vela_engine::PRODUCER_NAME_IN_USE;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::ServerError;
@@ -306,12 +307,11 @@ async fn open_one(
             builder = builder.name(name);
         }
         match builder.build().await {
-            // Check the error text too: a topic's producer limit gives the same error code, and
-            // must fail without retries.
+            // A topic's producer limit gives the same error code, and must fail without retries.
             Err(Error::Broker {
                 code: ServerError::ProducerBusy,
                 message,
-            }) if message.contains("is already connected") && Instant::now() < deadline => {}
+            }) if message.contains(PRODUCER_NAME_IN_USE) && Instant::now() < deadline => {}
             outcome => return outcome,
         }
         sleep_until(deadline.min(Instant::now() + backoff.delay())).await;

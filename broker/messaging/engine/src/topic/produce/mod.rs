@@ -338,7 +338,8 @@ impl Topic {
         if verdict == ProducerAccessDecision::Share && name_taken {
             let name = open.name.as_deref().unwrap_or_default();
             let text = format!(
-                "Producer with name '{name}' is already connected to topic '{}'",
+                "Producer with name '{name}' {} '{}'",
+                error_code::PRODUCER_NAME_IN_USE,
                 self.name
             );
             return Err((ServerError::ProducerBusy, text));
