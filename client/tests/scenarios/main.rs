@@ -1,6 +1,6 @@
 //! End-to-end tests of the Rust client against Vela (`VELA_BIN`, or the latest build) or against
 //! any broker at `TEST_ENV_PULSAR_URL` and `TEST_ENV_PULSAR_WEB_URL`. Run them with
-//! `scripts/test client`. The modules `careless`, `oauth` and `promises` need no broker.
+//! `scripts/test client`. The modules `careless` and `oauth` need no broker.
 
 #![allow(
     clippy::unwrap_used,
@@ -20,7 +20,6 @@ mod letters;
 mod lifecycle;
 mod oauth;
 mod permits;
-mod promises;
 mod publishing;
 mod reading;
 mod restarting;

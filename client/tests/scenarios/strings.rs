@@ -107,3 +107,20 @@ fn any_bytes_come_back_after_a_restart() {
         receive_all(&process.broker.client().await, &topic).await;
     });
 }
+
+/// A message that the application encodes itself has text for all its strings, even those that are
+/// not UTF-8.
+#[test]
+fn strings_that_are_no_text_have_one() {
+    let message = Outgoing::new(Bytes::new())
+        .property("a", "b")
+        .key_string(&b"caf\xe9"[..])
+        .property_bytes(&b"\xff"[..], "c");
+    let message = message.encode(&vela_client::schema::Bytes).unwrap();
+    assert_eq!(
+        message.key,
+        Some(vela_client::MessageKey::text("caf\u{fffd}E9"))
+    );
+    let pairs = [("a", "b"), ("\u{fffd}FF", "c")];
+    assert_eq!(message.properties, pairs.map(|(a, b)| (a.into(), b.into())));
+}
