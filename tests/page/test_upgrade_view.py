@@ -19,10 +19,10 @@ def test_an_operator_sees_the_way_back_and_ends_it_with_the_button(page, broker,
     card = region(page, "Stored data")
     expect(card).to_contain_text("Possible, to any version that reads format 9")
     look("upgrade")
-    button(card, "Upgrade to format 11").click()
+    button(card, "Upgrade to format 12").click()
     expect(page.get_by_role("dialog")).to_contain_text("cannot be undone")
     assert broker.metric("vela_storage_format") == 9
     confirm(page, "Upgrade")
     expect(card).to_contain_text("Not to a version of an earlier format")
     expect(card.get_by_role("button")).to_have_count(0)
-    assert broker.metric("vela_storage_format") == 11
+    assert broker.metric("vela_storage_format") == 12

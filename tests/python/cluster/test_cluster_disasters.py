@@ -84,9 +84,9 @@ def test_an_upgrade_of_a_stopped_cluster_makes_it_restorable(vela_binary, tmp_pa
             broker.use(vela_binary).start()
         cluster.settle()
         load.await_progress(messages=50)
-        until(lambda: any("upgraded to format 11" in it.log(1000) for it in cluster.brokers), "the format has risen")
+        until(lambda: any("upgraded to format 12" in it.log(1000) for it in cluster.brokers), "the format has risen")
         until(lambda: cluster.objects("points"), "the cluster has a restore point")
-        with pytest.raises(RuntimeError, match="the cluster has format 11"):
+        with pytest.raises(RuntimeError, match="the cluster has format 12"):
             cluster.add().start()
         cluster.brokers.pop()
         load.finish()

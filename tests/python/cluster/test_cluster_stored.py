@@ -12,6 +12,7 @@ from helpers.cluster_operations import migrate, refusal, send
 from stored_data.archives import CLUSTER_1, STORED, assert_whole, unpack
 from stored_data.stored_cluster import ALL_KEYS, ROWS, load, migration
 from stored_data.stored_directory import connect
+from stored_data.stored_producers import assert_producers
 from stored_data.stored_regions import assert_regions
 from stored_data.stored_scalable import assert_scalable
 
@@ -24,6 +25,7 @@ CLUSTER_6 = STORED[0].with_name("cluster-6")
 CLUSTER_7 = STORED[0].with_name("cluster-7")
 CLUSTER_10 = STORED[0].with_name("cluster-10")
 CLUSTER_11 = STORED[0].with_name("cluster-11")
+CLUSTER_12 = STORED[0].with_name("cluster-12")
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +104,7 @@ def test_the_first_format_is_upgraded_and_then_restored_from_the_bucket(empty):
     load(empty, CLUSTER_1)
     broker = empty.start(1).brokers[0]
     eventually(lambda: empty.objects("points"), "the cluster has a restore point", 120)
-    assert "the cluster was upgraded to format 11" in broker.log(1000)
+    assert "the cluster was upgraded to format 12" in broker.log(1000)
     empty.destroy()
     empty.run("restore")
     assert_whole(empty.start(1).brokers[0], CLUSTER_1)
@@ -128,7 +130,7 @@ def rows(minio):
 
 @pytest.mark.parametrize("etcd", ["kept", pytest.param("lost", marks=pytest.mark.long)])
 @pytest.mark.parametrize("made", [CLUSTER_3, CLUSTER_4, pytest.param(CLUSTER_5, marks=pytest.mark.long), CLUSTER_6, CLUSTER_7,
-                                  pytest.param(CLUSTER_10, marks=pytest.mark.long), CLUSTER_11], ids=lambda path: path.name)
+                                  pytest.param(CLUSTER_10, marks=pytest.mark.long), CLUSTER_11, CLUSTER_12], ids=lambda path: path.name)
 def test_each_later_format_of_a_cluster_has_everything(empty, rows, made, etcd):
     for name in rows.objects():
         rows.request("DELETE", name)
@@ -139,10 +141,12 @@ def test_each_later_format_of_a_cluster_has_everything(empty, rows, made, etcd):
         empty.destroy()
         empty.run("restore")
     broker = empty.start(1).brokers[0]
-    if made in (CLUSTER_6, CLUSTER_7, CLUSTER_10, CLUSTER_11):
+    if made in (CLUSTER_6, CLUSTER_7, CLUSTER_10, CLUSTER_11, CLUSTER_12):
         assert_regions(broker)
-    if made in (CLUSTER_7, CLUSTER_10, CLUSTER_11):
+    if made in (CLUSTER_7, CLUSTER_10, CLUSTER_11, CLUSTER_12):
         assert_scalable(broker)
+    if made == CLUSTER_12:
+        assert_producers(broker, "logged")
     assert_whole(broker, made)
     assert max(rows.objects("fast/journal/00000002")) > max(stored), "the detour is fenced"
 

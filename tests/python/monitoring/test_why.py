@@ -103,7 +103,7 @@ def test_it_signs_in_by_token_password_and_certificate(why, make_broker, tmp_pat
         ask("--basic-auth", "env:LOGIN", LOGIN="admin:sesame"),
         ask("--tls-certificate-file", pem, "--tls-key-file", own_key),
     } == {"No producer, consumer or subscription is waiting.\n"
-          "The stored data has format 11, the newest that this version of Vela supports.\n"}
+          "The stored data has format 12, the newest that this version of Vela supports.\n"}
     assert "sign in as a super user" in ask(status=1)
     for arguments in [("--basic-auth", "admin:wrong"), ("--token", "wrong"), ("--token", key.token("admin", expires_in=-1))]:
         assert "the credentials were not accepted" in ask(*arguments, status=1)

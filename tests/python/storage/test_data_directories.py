@@ -11,6 +11,7 @@ from sorting import tables
 from stored_data.archives import NEWEST, SMALL, STORED, assert_whole, number, run, unpack
 from stored_data.stored_directory import CLEANING, connect, first_entry
 from stored_data.stored_large import SETS, assert_ack_sets
+from stored_data.stored_producers import assert_producers
 from stored_data.stored_scalable import assert_scalable
 from stored_data.stored_topics import catalogs
 
@@ -103,10 +104,18 @@ def test_the_directory_of_format_8_has_a_schedule_and_a_bookmark(make_broker):
     assert any(b"bookmark/" in each for each in catalogs(data))
 
 
+def test_the_directory_of_format_12_knows_what_its_producers_have_sent(make_broker):
+    broker = make_broker()
+    unpack(broker, STORED[0].with_name("format-12"))
+    broker.start()
+    for part in ("checkpointed", "logged"):
+        assert_producers(broker, part)
+
+
 @pytest.mark.parametrize("how", ["as found", "restored", "copied"])
 @pytest.mark.parametrize(("name", "version"), [
     ("bucket-1", 5), ("bucket-2", 6), pytest.param("bucket-3", 7, marks=pytest.mark.long), ("bucket-4", 8), ("bucket-5", 9),
-    pytest.param("bucket-10", 10, marks=pytest.mark.long), ("bucket-11", 11),
+    pytest.param("bucket-10", 10, marks=pytest.mark.long), ("bucket-11", 11), ("bucket-12", 12),
 ])
 def test_each_format_of_a_bucket_has_everything(make_broker, tmp_path, name, version, how):
     stored, bucket = STORED[0].with_name(name), ["--storage-url", (tmp_path / "bucket").as_uri()]
@@ -125,4 +134,6 @@ def test_each_format_of_a_bucket_has_everything(make_broker, tmp_path, name, ver
     assert broker.metric("vela_storage_format") == continued(version)
     if version >= 9:
         assert_scalable(broker)
+    if version >= 12 and how != "copied":
+        assert_producers(broker, "logged")
     assert_whole(broker, stored)

@@ -1,6 +1,6 @@
 """Makes a bucket, and a data directory with offloaded files, that later versions must open whole.
 
-    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_bucket path/to/vela tests/data/bucket-11
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_bucket path/to/vela tests/data/bucket-12
 
 continues the directory of format 4 with a `file://` bucket. It writes `data.tar.gz` with the folders `data` and `bucket`, as
 a broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -22,6 +22,7 @@ from rawpulsar import RawConnection
 from stored_data.stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_data.stored_jobs import reject, store_jobs
 from stored_data.stored_packages import store_packages
+from stored_data.stored_producers import store_producers
 from stored_data.stored_scalable import store_scalable
 from stored_data.stored_schemas import store_schemas
 from stored_data.stored_topics import UNLOADING, catalogs, store
@@ -79,6 +80,7 @@ def write(binary: Path, target: Path) -> None:
         store_scalable(broker)
         store_schemas(broker)
         store_packages(broker)
+        store_producers(broker, "logged")
         for kind in ("seg", "sorted"):
             eventually(lambda kind=kind: any(folder.glob(f"data/lane-*/*.{kind}.offloaded")), f"a .{kind} file is offloaded")
         filled = time.monotonic()

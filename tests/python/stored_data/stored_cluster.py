@@ -1,6 +1,6 @@
 """Makes the bucket and the etcd keys of a cluster that later versions must open whole.
 
-    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_cluster path/to/vela tests/data/cluster-11
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_cluster path/to/vela tests/data/cluster-12
 
 migrates the directory of format 4 and continues it. It writes `data.tar.gz` with the folders `bucket` and `rows` and `etcd.json`, as a
 broker left them that was killed, and `expected.json` as stored_directory.py does."""
@@ -22,6 +22,7 @@ from harness.programs import ROOT
 from stored_data.stored_directory import CLEANING, FILLING, UPGRADE, connect, fill, publish
 from stored_data.stored_jobs import reject, store_jobs
 from stored_data.stored_packages import store_packages
+from stored_data.stored_producers import store_producers
 from stored_data.stored_regions import store_regions
 from stored_data.stored_scalable import store_scalable
 from stored_data.stored_schemas import store_schemas
@@ -103,6 +104,7 @@ def write(binary: Path, target: Path) -> None:
         store_schemas(broker)
         store_packages(broker)
         store_regions(broker)
+        store_producers(broker, "logged")
         broker.call("PUT", "/admin/v2/namespaces/public/last")
         broker.kill()
         save(cluster, rows, folder, target)

@@ -1,6 +1,6 @@
 """Makes a data directory that later versions must open whole, and says what is in it.
 
-    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_directory path/to/vela tests/data/format-11
+    PYTHONPATH=tests/python target/tools/venv/bin/python -m stored_data.stored_directory path/to/vela tests/data/format-12
 
 writes `data.tar.gz`, what a broker left behind that was killed, and `expected.json`, what its clients had been promised."""
 
@@ -18,6 +18,7 @@ from harness.polling import eventually
 from sorting import tables
 from stored_data.stored_jobs import reject, store_jobs
 from stored_data.stored_packages import store_packages
+from stored_data.stored_producers import store_producers
 from stored_data.stored_scalable import store_scalable
 from stored_data.stored_schemas import store_schemas
 from stored_data.stored_topics import UNLOADING, catalogs, load_again, riddle, store
@@ -169,12 +170,14 @@ def write(binary: Path, target: Path) -> None:
         left |= store(broker.start(), "stored", lambda: catalogs(data))
         left |= store_jobs(broker, lambda: catalogs(data))
         left |= riddle(broker, "checkpointed") | reject(broker, "checkpointed")
+        store_producers(broker, "checkpointed")
         broker.stop()
         stored = store(broker.start(), "loaded", lambda: catalogs(data))
         left |= fill(broker, "second") | load_again(broker, stored) | reject(broker, "logged")
         store_scalable(broker)
         store_schemas(broker)
         store_packages(broker)
+        store_producers(broker, "logged")
         broker.kill()
         target.mkdir(parents=True, exist_ok=True)
         with tarfile.open(target / "data.tar.gz", "w:gz") as archive:
