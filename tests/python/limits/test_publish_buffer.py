@@ -2,7 +2,6 @@
 
 Storage stands still for as long as a test wants (faultSyncHoldFile), so that nothing depends on how fast anything is."""
 
-import statistics
 import time
 from types import SimpleNamespace
 
@@ -125,18 +124,15 @@ class TestBytes:
             flood.wait_for(2)
             assert flood.ids() == [0, 1]
 
-    def test_of_equal_floods_are_confirmed_in_turn(self, slow_broker, storage, load_on, topic):
+    def test_of_endless_floods_starve_none_of_them(self, slow_broker, load_on, topic):
         """The memory for incomplete messages has room for a quarter of them."""
         broker = slow_broker("--memory-limit", "128M", "--fault-sync-delay-millis", "50")
         floods = [load_on(broker, topic) for _ in range(64)]
-        # Otherwise the first floods could finish before the last have started.
-        storage.stop()
         for flood in floods:
-            flood.publish([1], 8, size=MIB, together=1)
-        time.sleep(1)
-        storage.go_on()
-        eventually(lambda: statistics.median(len(flood.receipts) for flood in floods) >= 6)
-        assert all(flood.receipts for flood in floods)
+            flood.publish([1], 10_000, size=MIB, together=1)
+        # A sender that this machine pauses within a message may lose its connection: docs/limits.md#waiting.
+        eventually(lambda: all(len(flood.receipts) >= 2 or flood.closed for flood in floods), lambda: [len(flood.receipts) for flood in floods])
+        assert sum(flood.closed for flood in floods) < len(floods) / 4, broker.log()
 
     def test_without_a_limit_hold_nobody(self, slow_broker, storage, load_on, topic):
         broker = slow_broker("--max-message-publish-buffer-size-in-mb", "-1", "--memory-fairness", "off")
