@@ -279,7 +279,7 @@ fn each_chunk_is_stored_once_also_after_a_crash() {
         client = ScriptedClient::connect(&mut world, 0);
         open(&mut world, &mut client, &topic, 1, "p");
     }
-    one(&mut world, &client, 1, 5);
+    send(&mut world, &client, 1, (5, None), None, "c");
     one(&mut world, &client, 1, 6);
     assert_eq!(receipts(&mut world, &mut client), [(5, false), (6, true)]);
 }

@@ -77,22 +77,14 @@ fn ranks(world: &World, topic: &str) -> Vec<u32> {
 }
 
 #[test]
-fn ranks_of_producers_that_an_older_release_forgot_are_removed() {
+fn the_rank_of_a_producer_is_forgotten_with_it() {
     let (mut world, topic, client) = three_producers();
     world.cut(client.peer);
     world.pass(60_000, 60_000);
-    assert_eq!(ranks(&world, &topic).len(), 3);
-    world.crash_and_alter(
-        |_, _| TornWrite::Nothing,
-        |shard| {
-            shard
-                .topics
-                .values_mut()
-                .for_each(|it| _ = it.sequences.close(1))
-        },
-    );
-    world.stats(&topic);
-    assert_eq!(ranks(&world, &topic), [0, 2]);
+    assert_eq!(ranks(&world, &topic), [0, 1, 2]);
+    let mut client = ScriptedClient::connect(&mut world, 0);
+    open(&mut world, &mut client, &topic, 0, "fourth");
+    assert_eq!(ranks(&world, &topic), [1, 2]);
 }
 
 fn call(world: &mut World, command: &BaseCommand) -> BaseCommand {
