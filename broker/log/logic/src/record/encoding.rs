@@ -104,7 +104,7 @@ impl<'a> LogRecord<'a> {
                 }
             }
             Self::CursorDeleted { topic, cursor } => {
-                begin(head, CURSOR_DELETED, *topic, *cursor);
+                _ = begin(head, CURSOR_DELETED, *topic, *cursor)
             }
             Self::Acked { topic, cursor, ids } => put_ids(begin(head, ACKED, *topic, *cursor), ids),
             Self::Redelivered {
@@ -253,14 +253,7 @@ impl<'a> LogRecord<'a> {
                 through: r.position()?,
             },
             TABLES if topic == 0 => Self::Tables { change: r.rest() },
-            TRANSACTION => Self::Transaction {
-                topic,
-                change: r.rest(),
-            },
-            ATTRIBUTE => Self::Attribute {
-                topic,
-                change: r.rest(),
-            },
+            TRANSACTION | ATTRIBUTE => Self::of_change(kind, topic, r.rest()),
             TERMINATED => Self::Terminated {
                 topic,
                 at: r.position()?,
@@ -273,6 +266,14 @@ impl<'a> LogRecord<'a> {
             other => return Err(RecordDecodeError::UnknownKind(other)),
         };
         r.end().map(|()| record)
+    }
+
+    /// Returns a record that holds only an encoded change of its topic.
+    fn of_change(kind: u8, topic: TopicId, change: &'a [u8]) -> Self {
+        match kind {
+            TRANSACTION => Self::Transaction { topic, change },
+            _ => Self::Attribute { topic, change },
+        }
     }
 
     /// Reads the fields of a record about a cursor.
