@@ -19,7 +19,7 @@ TURN_WORK, TURN_SECONDS = 20_000, 0.2
 SEGMENT_MIB, LEDGER_MIB = 16, 2
 #: A broker that refuses may still hold this part of its limit in dispensable memory: its buffers alone have a floor of 8 MiB.
 DISPENSABLE_PART = 1 / 8
-#: The least that a loaded topic and a subscription take, by broker/messaging/engine/src/cost.rs.
+#: The least that a loaded topic and a subscription take, by broker/messaging/engine/src/base/cost.rs.
 TOPIC_BYTES, SUBSCRIPTION_BYTES = 2 * KIB, KIB
 #: What a subscription with the clients' selector is charged under `deliveries` before any message, at least.
 SELECTOR_BYTES = 9 * KIB

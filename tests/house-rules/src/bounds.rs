@@ -174,7 +174,7 @@ const NO_LAPSE: [&str; 10] = [
     "security/authentication/basic.rs REMEMBERED",
     "object-store/cache/ahead.rs STREAMS_MAX",
     "net/resolver.rs NAMES_MAX",
-    "engine/authorization/refusals.rs REFUSALS_MAX",
+    "engine/access/authorization/refusals.rs REFUSALS_MAX",
     "engine/commit/recent_discards.rs DISCARDS_MAX",
     "http/diagnosis/events.rs EVENTS",
     "http/page/messages/scan.rs READ_AHEAD",
@@ -187,7 +187,7 @@ const NO_LAPSE: [&str; 10] = [
 
 /// The names of all lapses. They are read from the source, so that these tests do not have to compile the engine.
 fn lapses() -> Vec<String> {
-    let source = std::fs::read_to_string(find("engine/lapses.rs").unwrap()).unwrap();
+    let source = std::fs::read_to_string(find("engine/base/lapses.rs").unwrap()).unwrap();
     let (_, arms) = source.split_once("fn texts(").unwrap();
     let (arms, _) = arms.split_once("\n    }\n").unwrap();
     let name = |arm: &str| arm.split('"').nth(1).unwrap().to_owned();

@@ -36,15 +36,14 @@ const SPREAD_TYPES: &[(&str, usize)] = &[("broker/simulator World", 9)];
 
 /// Maximum number of imports in the engine that violate the order of [`LAYERS`].
 const UPWARD: usize = 8;
-/// The layers of the engine; each may import only earlier ones. Files outside these folders belong
-/// to `common`, except for the widely used name types, which belong to `names`.
+/// The engine's top-level modules, by layer. A layer may import only itself and earlier ones.
 const LAYERS: [&str; 16] = [
-    "names",
+    "base",
     "schema",
     "layout",
     "watch",
     "admin",
-    "common",
+    "access context contract message metadata wire",
     "commit",
     "compaction",
     "subscription",
@@ -55,16 +54,6 @@ const LAYERS: [&str; 16] = [
     "session",
     "peers",
     "engine",
-];
-const NAMES: [&str; 8] = [
-    "client",
-    "cost",
-    "discards",
-    "error_code",
-    "keys",
-    "meter",
-    "murmur",
-    "time",
 ];
 
 /// The layers of `http`. A module may import only from its own and earlier layers, and the state in
@@ -193,13 +182,11 @@ fn module(engine: &Path, path: &Path) -> Module {
 }
 
 fn layer(module: &[String]) -> usize {
-    let layer = match module.first().map(String::as_str) {
-        None | Some("setup" | "core_engine" | "scalable_changes") => "engine",
-        Some(name) if NAMES.contains(&name) => "names",
-        Some(name) if LAYERS.contains(&name) => name,
-        Some(_) => "common",
-    };
-    LAYERS.iter().position(|known| *known == layer).unwrap()
+    let name = module.first().map_or("engine", String::as_str);
+    let layer = LAYERS
+        .iter()
+        .position(|it| it.split(' ').any(|it| it == name));
+    layer.unwrap_or_else(|| panic!("the engine's module {name} is in no layer"))
 }
 
 /// Returns the engine module paths that a source file refers to. `use` groups are expanded one

@@ -11,8 +11,8 @@ use vela_limiter::Owner;
 
 use super::context::{ConnId, EngineCounters};
 use super::message::{CoreId, SessionHandoffPayload};
-use super::principal::PeerCertificate;
-use super::time::Now;
+use crate::base::principal::PeerCertificate;
+use crate::base::time::Now;
 
 /// Bytes that wait to be sent on one connection.
 pub trait ConnectionOutput {

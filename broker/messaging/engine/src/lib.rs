@@ -6,75 +6,52 @@
 //!
 //! This crate is internal: any release may change its API.
 
+mod access;
 pub mod admin;
-pub mod authentication;
-pub mod authorization;
-mod client;
-pub mod cluster;
+mod base;
 mod commit;
 mod compaction;
 pub mod context;
 pub mod contract;
-mod core_engine;
-pub mod cost;
-mod counters;
-pub mod discards;
-mod error_code;
-mod grace;
+mod engine;
 mod host;
-mod idle_totals;
-mod internal_calls;
-mod key_writes;
-mod keys;
-pub mod lapses;
 mod layout;
 mod limits;
-mod namespaces;
-mod parts;
-mod peers;
-mod places;
-mod shard;
-mod timers;
-pub use error_code::PRODUCER_NAME_IN_USE;
-pub use vela_config::endpoints as listeners;
 pub mod message;
 pub mod metadata;
-mod metadata_requests;
-mod metadata_sync;
-mod meter;
-mod murmur;
-pub mod output;
-mod output_pool;
-pub mod principal;
-mod publish_window;
-mod reply;
-mod routing;
-mod runs;
-mod scalable_changes;
+mod peers;
 mod schema;
-mod sealing;
 mod session;
-pub mod settings;
-mod setup;
+mod shard;
 mod subscription;
-pub mod time;
 mod topic;
 pub mod watch;
+mod wire;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::access::{authentication, authorization};
+pub use self::base::error_code::PRODUCER_NAME_IN_USE;
+pub use self::base::time::Now;
+pub use self::base::{cost, discards, lapses, principal, time};
 pub use self::commit::{ShardHealth, ShardStats, SortedTableStats};
 pub use self::compaction::unclaimed_views;
+pub use self::context::namespaces::TOO_MANY;
+pub use self::context::parts::ShardParts;
+pub use self::context::routing::ShardToCoreMap;
+pub use self::context::settings::{PublishThrottleMode, ServiceAddress, Settings};
 pub use self::context::{
     ConnId, EngineContext, EngineCounters, EngineIoRequests, MetadataRequest, MetadataWriteError,
     MetadataWriteRequester,
 };
+pub use self::context::{cluster, settings};
 pub use self::contract::{
     ConnectionOutput, EngineBufferUsage, EngineStats, NetworkIoRequests, PerCoreBrokerEngine,
     SocketReadMode,
 };
+pub use self::engine::setup::EngineConfig;
 use self::host::PerCoreShardRegistry;
 use self::layout::groups::ConsumerGroupRegistry;
 pub use self::layout::scalable;
@@ -83,21 +60,17 @@ pub use self::message::{
     ShardMessage, TopicCommand,
 };
 pub use self::metadata::PerCoreMetadataCache;
-pub use self::namespaces::TOO_MANY;
-pub use self::output::OutboundFrameQueue;
-pub use self::parts::ShardParts;
 use self::peers::PerCoreClusterState;
-pub use self::routing::ShardToCoreMap;
 pub use self::schema::SchemaCheckStep;
 use self::schema::registry::PerCoreSchemaRegistry;
 use self::session::{PerCoreSessions, moves};
-pub use self::settings::{PublishThrottleMode, ServiceAddress, Settings};
-pub use self::setup::EngineConfig;
 use self::shard::PolicyChangeScope;
 pub use self::subscription::consumers::ConsumerPermitStats;
-pub use self::time::Now;
 pub use self::topic::RUNS_MAX as REPLICATED_RANGES_MAX;
+pub use self::wire::output;
+pub use self::wire::output::OutboundFrameQueue;
 pub use vela_base::rates::RateLimiterProvider;
+pub use vela_config::endpoints as listeners;
 use vela_log::block::Block;
 use vela_log::sorted::BackgroundIoResult;
 use vela_log::wal::{DiskSpaceState, OffloadState, WalError, WalSegment};
@@ -278,7 +251,7 @@ impl Engine {
                 let members = &mut self.peers.members;
                 members.written(cx, &mut self.groups, id, error, now);
             }
-            MetadataWriteRequester::Key(id) => key_writes::done(cx, id, error),
+            MetadataWriteRequester::Key(id) => context::key_writes::done(cx, id, error),
             MetadataWriteRequester::Grace | MetadataWriteRequester::Leftover => {}
         }
     }

@@ -28,17 +28,17 @@ pub use self::peers::{CrossBrokerOperationMessage, PendingOwnerLookup};
 pub use self::prober::{ConnectionOutputMemoryRef, LivenessProbeRequester};
 pub use self::transactions::{SendTransactionInfo, TopicTransactionResponse, TransactionalAck};
 use super::admin::{AdminRequest, AdminResponder, AdminResponse, LookupAwaitingTopicCreation};
-use super::authentication::{AuthError, VerifiedIdentity};
-pub use super::client::{
-    AccessMode, ClientSessionRef, CoreId, PendingTopicLookup, ProducerConsumerKey,
-    ProducerOrConsumerRef, ShardAndCoreId, ShardId, SubType,
-};
 use super::layout::{
     ConsumerGroupMember, ConsumerGroupName, GroupMemberAssignment, SegmentProgress,
 };
 use super::name::{TopicDomain, TopicName};
 use super::schema::request::{SchemaCheckResult, SchemaRequest};
 use super::watch::{TopicSetDigest, is_system_topic};
+use crate::access::authentication::{AuthError, VerifiedIdentity};
+pub use crate::base::client::{
+    AccessMode, ClientSessionRef, CoreId, PendingTopicLookup, ProducerConsumerKey,
+    ProducerOrConsumerRef, ShardAndCoreId, ShardId, SubType,
+};
 use vela_log::Position;
 
 /// Identifies a SEND command, with the fields that its receipt or error needs.

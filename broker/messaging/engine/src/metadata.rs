@@ -28,8 +28,8 @@ pub use self::quota::{BacklogQuotaLimit, BacklogQuotaLimits};
 pub use vela_metadata::cluster_list;
 pub use vela_metadata::policy::{DispatchRate, MessageAndByteRate, Retention, SubscribeRate};
 
-use super::authorization::RolePermissions;
 use super::name::TopicName;
+use crate::access::authorization::RolePermissions;
 
 /// Returns the metadata key of a topic's own policies.
 pub fn topic_policies_key(name: &TopicName) -> String {

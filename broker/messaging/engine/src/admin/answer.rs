@@ -10,7 +10,7 @@ use super::metrics::TopicMetricsPage;
 use super::policies::{BacklogQuotaStats, DispatchThrottleStats};
 use super::transactions::TopicTransactionCounts;
 use super::wire::{self, PulsarEnumName};
-use crate::client::ClientSessionRef;
+use crate::base::client::ClientSessionRef;
 use vela_log::Position;
 
 /// The response to an admin [`super::Request`].
@@ -228,7 +228,7 @@ pub struct TopicStats {
     pub offloaded_size: u64,
     /// Number of times the publish rate limit throttled a connection.
     pub rate_limited: u64,
-    /// Counts of [discarded messages](crate::discards) since the topic was loaded, keyed by reason.
+    /// Counts of [discarded messages](crate::base::discards) since the topic was loaded, keyed by reason.
     pub discarded: BTreeMap<String, u64>,
     /// The topic's backlog quotas.
     pub quota: BacklogQuotaStats,

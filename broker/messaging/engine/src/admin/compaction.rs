@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::meter::EntryWriteStats;
+use crate::base::meter::EntryWriteStats;
 
 /// The status of the last compaction since the start of the broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

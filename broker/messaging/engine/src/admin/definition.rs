@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use vela_metadata::Table;
 
-use crate::client::{ClientSessionRef, PendingTopicLookup};
+use crate::base::client::{ClientSessionRef, PendingTopicLookup};
 use crate::name::TopicName;
 
 /// The kind of topic to create under an unused name, with the metadata value to store.

@@ -10,9 +10,9 @@ use std::net::SocketAddr;
 use super::metrics::TopicPageToken;
 use super::policies::DispatchRateScope;
 use super::replication::ReplicationFailureStage;
-use crate::client::ClientSessionRef;
+use crate::base::client::ClientSessionRef;
+use crate::base::time::Now;
 use crate::name::TopicName;
-use crate::time::Now;
 use vela_log::Position;
 use vela_log::transactions::TxnId;
 
@@ -519,7 +519,7 @@ pub enum WorkQueueProblemKind {
     Oversized(Position),
     /// The topic has discarded messages: the reason and the count. This is informational, and
     /// blocks nothing.
-    Discarded(crate::discards::Discard, u64),
+    Discarded(crate::base::discards::Discard, u64),
     /// Number of messages dropped by deduplication although their producer had not reconnected, so
     /// they were not resends.
     RepeatedIds(u64),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::compaction::CompactionStats;
 use super::policies::{BacklogQuotaStats, DispatchThrottleStats};
 use super::transactions::{TopicTransactionCounts, TxnCoordinatorMetrics};
-use crate::meter::EntryWriteStats;
+use crate::base::meter::EntryWriteStats;
 use crate::name::TopicName;
 
 /// The topic and subscription at which a page of metrics or diagnosis results begins.

@@ -39,13 +39,13 @@ pub use self::scheduled::{DelayedEntrySummary, UpcomingDelayedEntry};
 pub use self::segment::{ParentTopicSegmentState, ScalableTopicSegmentUsage};
 pub use self::unreadable::{UnreadableEntryScanRequest, UnreadableEntryScanResult};
 
-pub use super::meter::EntryWriteStats;
+pub use crate::base::meter::EntryWriteStats;
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-use super::client::{ClientSessionRef, CoreId};
 use super::layout::ConsumerGroupName;
+use crate::base::client::{ClientSessionRef, CoreId};
 
 use super::name::TopicName;
 use vela_log::Position;
@@ -209,7 +209,7 @@ pub enum AdminRequest {
         /// The number of the shard to move.
         shard: u32,
         /// The destination core.
-        to: super::client::CoreId,
+        to: crate::base::client::CoreId,
     },
     /// Long-polls for the core's pending calls to other brokers. Answered by [`AdminResponse::Calls`] when
     /// there are any.

@@ -7,7 +7,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::principal::Principal;
+use crate::base::principal::Principal;
 
 /// The local address of a connection from the HTTP server. A socket that was accepted on a port always has a specific
 /// address and a port other than 0.

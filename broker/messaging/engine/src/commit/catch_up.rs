@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::keys::TopicKey;
+use crate::base::keys::TopicKey;
 
 /// Maximum number of backlog entries that a shard delivers per event loop iteration, not counting
 /// the first [`STRIDE`] entries of each dispatch pass.

@@ -2,7 +2,7 @@
 
 use super::{AfterCommitAction, CommitLog, MAX_PENDING};
 use crate::admin::diagnosis::{LimitUsage, WaitDiagnosis, WaitReason, WaitSeverity};
-use crate::time::Now;
+use crate::base::time::Now;
 
 /// Time that a publish waits for the log before the disk counts as slow, milliseconds.
 const SLOW_MS: u64 = 250;

@@ -30,9 +30,9 @@ use super::CommitLog;
 use super::health::SortedTableStats;
 use super::retired::PendingFileDeletions;
 use super::survey::{EntryIndexScanState, InMemoryEntryIndexStats, SortedTableBuildPlan};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::settings::Settings;
-use crate::time::Now;
+use crate::context::settings::Settings;
 
 /// Delay before a failed background job (sorting the log into a table, or merging tables) is retried, in milliseconds.
 const RETRY_MS: u64 = 5000;

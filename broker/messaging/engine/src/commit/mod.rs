@@ -23,7 +23,7 @@ mod write_times;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::error_code;
+use crate::base::error_code;
 use bytes::Bytes;
 use vela_limiter::{Account, Kind, Owner};
 
@@ -39,15 +39,15 @@ pub(crate) use self::recent_discards::RecentDiscards;
 pub(crate) use self::survey::EntryIndexScanState;
 use self::write_times::BlockWriteHistory;
 use super::admin;
-use super::idle_totals::ShardIdleTopicStats;
-use super::keys::{ProducerKey, TopicKey};
 use super::message::{
     ClientSessionRef, ProducerConsumerEvent, ProducerOrConsumerRef, PublishReceipt,
     SendReceiptContext, StaticServerError,
 };
-use super::runs::ReusableVecPool;
-use super::time::Now;
-use super::timers::ShardTimerQueue;
+use crate::base::keys::{ProducerKey, TopicKey};
+use crate::base::time::Now;
+use crate::base::timers::ShardTimerQueue;
+use crate::context::idle_totals::ShardIdleTopicStats;
+use crate::context::runs::ReusableVecPool;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_log::transactions::{TxnId, TxnStateChange};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
@@ -143,7 +143,7 @@ pub(crate) enum AfterCommitResponse {
     /// Internal event: a marker entry written by the broker is committed and may be read.
     Marker(Position),
     /// Internal event: the metadata store may now record whether a subscription has drained a scalable topic's segment.
-    Mark(crate::keys::SubscriptionKey, bool),
+    Mark(crate::base::keys::SubscriptionKey, bool),
     /// The response to an admin request.
     Admin {
         responder: admin::AdminResponder,

@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 
-use crate::discards::Discard;
+use crate::base::discards::Discard;
+use crate::base::time::Now;
 use crate::name::TopicName;
-use crate::time::Now;
 
 /// Maximum number of pairs of a topic and a reason that a shard remembers. Beyond that, the pair
 /// with the oldest deletion is forgotten.

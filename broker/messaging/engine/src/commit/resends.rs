@@ -9,7 +9,7 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::recent_sends::{FrameDigest, RecentSends, SendListKey};
 use vela_log::{Position, TopicId};
 
-use crate::timers::{ShardTimerAction, ShardTimerQueue};
+use crate::base::timers::{ShardTimerAction, ShardTimerQueue};
 
 /// The interval in milliseconds at which old entries are forgotten. Keep-alive finds a dead
 /// connection within that time.

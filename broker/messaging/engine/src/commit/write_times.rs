@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::time::Now;
+use crate::base::time::Now;
 
 /// Maximum number of samples that a shard keeps of when its log blocks were written. At this limit,
 /// older samples are thinned out.

@@ -17,7 +17,7 @@ use vela_proto::{CompressionType, SingleMessageMetadata};
 
 use super::CompactedEntry;
 use super::keys::{LatestMessageByKeyIndex, MessageId};
-use crate::settings::Settings;
+use crate::context::settings::Settings;
 
 /// Maximum number of messages in a batch that compaction unpacks, which is the maximum number of
 /// bits in an ack set.

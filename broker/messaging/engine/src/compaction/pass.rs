@@ -7,10 +7,10 @@
 
 use super::filter::CompactionFilter;
 use super::{CompactedEntry, CompactedReadError, CompactedView, CompactedViewReader};
+use crate::base::meter::{EventRateMeter, WriteMeter};
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::meter::{EventRateMeter, WriteMeter};
-use crate::time::Now;
 use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::{Position, SequentialReadHint, TopicState};
 

@@ -2,10 +2,10 @@
 //! subscriptions.
 
 use super::PerCoreShardRegistry;
+use crate::base::time::Now;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::message::{ConnectionOutputMemoryRef, LivenessProbeRequester, SessionMessage};
 use crate::subscription::{delayed, memory};
-use crate::time::Now;
 use vela_log::block::BufferPool;
 
 /// Maximum number of consumers waiting for output buffer memory that are resumed each time a core

@@ -5,6 +5,7 @@
 //! to *resting* at the end of the iteration. A resting shard is only an entry in the wakeup queue, so it costs no CPU
 //! time.
 
+mod grace;
 mod memory;
 mod reads;
 mod requests;
@@ -18,22 +19,22 @@ use vela_base::invariant::{broken, invariant};
 use vela_base::rates::RateLimiterProvider;
 use vela_log::block::BufferPool;
 
+use self::grace::PolicyGracePeriodTimer;
 use self::reads::ReadMemoryPools;
 use self::waiting::TopicAttachShardWaitQueue;
-use crate::cluster::BrokerId;
+use crate::base::time::Now;
+use crate::context::cluster::BrokerId;
+use crate::context::namespaces::NamespaceTopicAndTrafficStats;
+use crate::context::parts::ShardParts;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::contract::EngineStats;
-use crate::grace::PolicyGracePeriodTimer;
 use crate::limits::PerCoreLimiters;
 use crate::message::{CoreId, ShardAndCoreId, ShardId, ShardMessage, TopicCommand};
-use crate::namespaces::NamespaceTopicAndTrafficStats;
-use crate::parts::ShardParts;
 use crate::shard::{
     PerCoreSharedShardState, PeriodicCheckIntervals, PolicyChangeScope, Shard, ShardContext,
     ShardMoveDestination, ShardResourceUsage, definitions, unload_unused,
 };
 use crate::subscription::consumers::ConsumerPermitStats;
-use crate::time::Now;
 use crate::topic::clients::answer_unknown;
 
 /// Maximum number of timers run, and of topics visited by periodic checks, per event loop iteration. The rest waits for

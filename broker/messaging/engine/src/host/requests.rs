@@ -8,6 +8,8 @@ use crate::admin::diagnosis::{DiagnosisFindingsPage, DiagnosisQuery};
 use crate::admin::{
     AdminRequest, AdminResponder, AdminResponse, TopicMetricsPage, TopicNameRange, TopicPageToken,
 };
+use crate::base::time::Now;
+use crate::base::timers::PeriodicCheckKind;
 use crate::context::EngineContext;
 use crate::message::{
     ClientSessionRef, CrossBrokerOperationMessage, PendingOwnerLookup, SessionMessage,
@@ -15,8 +17,6 @@ use crate::message::{
 };
 use crate::name::{TopicDomain, shard_of_stored};
 use crate::shard::replication;
-use crate::time::Now;
-use crate::timers::PeriodicCheckKind;
 use crate::topic::admin::diagnosis::DiagnosisFindingCollector;
 use crate::topic::admin::metrics::MetricsCollectionWorkBudget;
 use crate::watch::{is_full_page, is_system_topic};

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use vela_limiter::{FixedShares, Owner};
 
 use crate::admin::calls::WAIT_MS;
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::message::{
     EngineMessage, ProducerConsumerKey, ProducerOrConsumerRef, ShardAndCoreId, ShardId,
     TopicCommand,
 };
-use crate::time::Now;
 use crate::topic::clients::{ProducerConsumerRegistry, TopicAttachRequest};
 
 /// Maximum number of producer and consumer open requests that may wait on a core. Further requests

@@ -20,9 +20,9 @@ use super::{
     AssignedTopicSegments, ConsumerGroupMember, ConsumerGroupName, GroupMemberAssignment,
     PartitionAssignment,
 };
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::message::{ProducerOrConsumerRef, SessionMessage};
-use crate::time::Now;
 use vela_base::invariant::broken;
 
 /// Maximum number of members in a consumer group (V5 API); further joins are rejected. Members

@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 
-use crate::client::ShardId;
-use crate::keys::TopicKey;
-use crate::time::Now;
+use crate::base::client::ShardId;
+use crate::base::keys::TopicKey;
+use crate::base::time::Now;
 
 /// A core's compaction budget per millisecond, in bytes. Unused budget does not accumulate. An
 /// entry that exceeds the budget causes a longer pause.

@@ -15,12 +15,12 @@ use vela_limiter::SharedRate;
 use super::limiter::DispatchLimiter;
 use super::nanos;
 use crate::admin::{DispatchRateScope, ExceededDispatchRate};
+use crate::base::keys::{GroupKey, SubscriptionKey, TopicKey};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
 use crate::metadata::{DispatchRate, MessageAndByteRate};
 use crate::subscription::throttle::{DispatchBudget, DispatchLimiterKey, DispatchThrottleState};
 use crate::subscription::{Subscription, TopicLogView};
-use crate::time::Now;
 
 /// The dispatch rate limiters of one core.
 #[derive(Default)]

@@ -7,9 +7,9 @@ use vela_limiter::bucket::{SECOND, STEP};
 use vela_limiter::{PeriodBucket, SharedBucket, SharedRate};
 
 use super::{NANOS_PER_MS, nanos};
-use crate::keys::{SubscriptionKey, TopicKey};
+use crate::base::keys::{SubscriptionKey, TopicKey};
+use crate::base::time::Now;
 use crate::metadata::{DispatchRate, MessageAndByteRate};
-use crate::time::Now;
 
 /// Minimum wait for rate limiter tokens, in milliseconds, so that a high rate is served in batches
 /// instead of waking up for each message.

@@ -19,11 +19,11 @@ pub(crate) use self::publish::{PublishRateLimiters, RELEASES_PER_TICK, charge, r
 use self::subscribes::SubscribeRateLimiter;
 use self::wanted::ReplicatorCursorReadWaitQueue;
 use crate::admin::{RemoteResourceGroupUsage, ResourceGroupUsage};
+use crate::base::keys::{GroupKey, SubscriptionKey, TopicKey};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
 use crate::subscription::throttle::DispatchLimiterKey;
 use crate::subscription::unacked::PerCoreUnackedCounter;
-use crate::time::Now;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 

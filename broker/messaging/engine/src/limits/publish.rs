@@ -13,11 +13,11 @@ use vela_limiter::{Pace, RateLimiter, Reason, SharedBucket, SharedRate};
 
 use super::{NANOS_PER_MS, nanos};
 use crate::admin::diagnosis::LimitUsage;
+use crate::base::keys::{GroupKey, KeyedSlab};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::keys::{GroupKey, KeyedSlab};
 use crate::message::ClientSessionRef;
 use crate::metadata::MessageAndByteRate;
-use crate::time::Now;
 
 /// Maximum number of throttled connections that one rate limiter resumes per millisecond. Their
 /// publishes are charged on arrival, so any excess makes the token balance negative.

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::lapses::{DroppedGuaranteeReason, DroppedGuaranteeStats};
+use crate::base::lapses::{DroppedGuaranteeReason, DroppedGuaranteeStats};
+use crate::base::time::Now;
 use crate::metadata::SubscribeRate;
-use crate::time::Now;
 
 /// Maximum number of consumers whose subscribe attempts a core tracks. Beyond that, it forgets the
 /// consumer whose rate period ends first.

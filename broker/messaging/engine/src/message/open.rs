@@ -1,6 +1,6 @@
 //! The fields of PRODUCER and SUBSCRIBE that a topic needs.
 
-use crate::client::{AccessMode, SubType};
+use crate::base::client::{AccessMode, SubType};
 use crate::name::TopicName;
 use crate::schema::Schema;
 use vela_log::Position;

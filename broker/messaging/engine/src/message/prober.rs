@@ -2,7 +2,7 @@
 //! ([`SessionMessage::Probe`](super::SessionMessage::Probe)).
 
 use super::{CoreId, ShardAndCoreId};
-use crate::keys::OutletKey;
+use crate::base::keys::OutletKey;
 
 /// The requester of a liveness probe, which checks whether a client is still connected.
 #[derive(Copy, Clone, Debug)]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::murmur::murmur3;
+use crate::base::murmur::murmur3;
 
 /// Number of schema deletion counters, which topics share by hash. A collision only causes
 /// replicators to reconnect needlessly.

@@ -4,7 +4,7 @@
 use vela_limiter::{Account, Kind, OutOfMemory, Owner};
 use vela_metadata::keys::{self, Table};
 
-use crate::cost;
+use crate::base::cost;
 
 /// Memory overhead of a metadata key in addition to the key and value, in bytes.
 const ENTRY: u64 = 128;

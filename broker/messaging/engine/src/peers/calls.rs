@@ -10,10 +10,10 @@ use vela_limiter::{FixedShares, Owner};
 
 use crate::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, PeerBrokerRequest, WAIT_MS};
 use crate::admin::{AdminResponder, AdminResponse};
+use crate::base::cost;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::cost;
 use crate::message::{ClientSessionRef, CrossBrokerOperationMessage, ShardMessage, TopicListScope};
-use crate::time::Now;
 
 /// Maximum number of pending calls to other brokers per core. Further calls fail immediately.
 const MAX_CALLS: usize = 8192;

@@ -15,11 +15,11 @@ use std::sync::Arc;
 
 use super::calls::{PeerRequestPurpose, PendingPeerRequests};
 use crate::admin::calls::PeerBrokerQuery;
+use crate::base::time::Now;
 use crate::context::EngineContext;
+use crate::context::namespaces::{NamespaceTopicAndTrafficStats, OTHER_BROKERS};
 use crate::message::{ClientSessionRef, CpuCoreMessage, SessionMessage, TopicListScope};
 use crate::name::TopicDomain;
-use crate::namespaces::{NamespaceTopicAndTrafficStats, OTHER_BROKERS};
-use crate::time::Now;
 use crate::watch::TopicSetDigest;
 
 /// Interval between the end of one poll of other brokers' topic counts and the next, in

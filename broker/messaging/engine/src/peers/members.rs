@@ -17,14 +17,14 @@ use vela_limiter::FixedShares;
 use vela_metadata::Table;
 use vela_proto::ServerError;
 
-use crate::cluster::{BrokerId, ClusterTopologySnapshot};
+use crate::base::cost::owner_of;
+use crate::base::time::Now;
+use crate::context::cluster::{BrokerId, ClusterTopologySnapshot};
 use crate::context::{EngineContext, MetadataRequest, MetadataWriteRequester};
-use crate::cost::owner_of;
 use crate::layout::groups::{ConsumerGroupRegistry, MAX_MEMBERS, too_many};
 use crate::layout::{ConsumerGroupMember, ConsumerGroupName, GroupMemberAssignment};
 use crate::message::{ProducerOrConsumerRef, SessionMessage};
 use crate::name::shard_of_stored;
-use crate::time::Now;
 
 /// Maximum number of consumer group members (V5 API) per core that are connected to this broker.
 /// Further members are rejected.

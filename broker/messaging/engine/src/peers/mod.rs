@@ -21,16 +21,16 @@ use self::members::ClusterConsumerGroupRegistry;
 use crate::Engine;
 use crate::admin::calls::{PeerBrokerQuery, PeerBrokerQueryResult, WAIT_MS};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse};
-use crate::cluster::{BrokerId, ClusterTopologySnapshot};
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
+use crate::context::cluster::{BrokerId, ClusterTopologySnapshot};
 use crate::message::{
     ClientSessionRef, CrossBrokerOperationMessage, PendingOwnerLookup, ProducerOrConsumerRef,
     SessionMessage, ShardId, ShardMessage, TopicExistsResponse, TopicListScope,
 };
 use crate::name::TopicName;
 use crate::schema::registry::{post_request, refuse_request};
-use crate::time::Now;
 
 /// Lookups that may wait on a core for the owners of their shards. Further ones fail, and their clients repeat them.
 const MAX_LOOKUPS: usize = 50_000;

@@ -5,7 +5,7 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::request::SchemaCheckResult;
 use super::{read_version, version_bytes};
-use crate::reply;
+use crate::wire::reply;
 
 /// Builds a GET_SCHEMA_RESPONSE command.
 pub(crate) fn got(

@@ -10,8 +10,8 @@ use super::{
     AcceptedSchema, Schema, SchemaCheck, SchemaError, SchemaId, SchemaPolicy, SchemaPutOutcome,
     SchemaRecord, SchemaVersions, StoredSchema,
 };
-use crate::cost;
-use crate::time::Now;
+use crate::base::cost;
+use crate::base::time::Now;
 
 /// The schema registry's next action for a request, given the cached schema versions.
 pub(super) enum SchemaRequestAction {

@@ -21,11 +21,11 @@ use super::cache::SchemaCache;
 use super::decision::{SchemaRequestAction, check_deleted, decide};
 use super::request::{SchemaCheckResult, SchemaQuery, SchemaRequest, SchemaRequester};
 use super::{SchemaCheck, SchemaCheckStep, SchemaId, SchemaPolicy, SchemaRecord, StoredSchema};
+use crate::base::cost;
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::{EngineContext, MetadataRequest, MetadataWriteError, MetadataWriteRequester};
-use crate::cost;
-use crate::error_code;
 use crate::message::{SessionMessage, ShardMessage};
-use crate::time::Now;
 use vela_base::invariant::broken;
 
 /// Maximum number of pending schema requests per core. Further requests are rejected.

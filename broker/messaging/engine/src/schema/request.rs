@@ -3,7 +3,7 @@
 use vela_proto::ServerError;
 
 use super::{Schema, SchemaId};
-use crate::client::{ClientSessionRef, ProducerOrConsumerRef, ShardAndCoreId};
+use crate::base::client::{ClientSessionRef, ProducerOrConsumerRef, ShardAndCoreId};
 
 /// The sender of a schema request, which receives the result.
 #[derive(Copy, Clone, Debug)]

@@ -4,11 +4,11 @@ use vela_config::endpoints::{PULSAR, PULSAR_TLS, url};
 use vela_proto::ServerError;
 
 use super::{ClientRequestRejection, SessionConnection};
-use crate::cluster::ClusterBroker;
 use crate::context::EngineContext;
+use crate::context::cluster::ClusterBroker;
+use crate::context::settings::ServiceAddress;
 use crate::message::ShardId;
-use crate::reply::BrokerServiceUrls;
-use crate::settings::ServiceAddress;
+use crate::wire::reply::BrokerServiceUrls;
 
 /// Resolves the advertised listener for a client that requested `wanted`, which may be empty.
 pub(super) fn listener<'a>(

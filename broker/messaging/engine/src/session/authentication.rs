@@ -8,14 +8,14 @@ use std::sync::Arc;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::{ConnectionStage, PerCoreSessions, Session};
+use crate::access::authentication::{AuthError, AuthRequest, Credentials, VerifiedIdentity};
 use crate::admin::web_login;
-use crate::authentication::{AuthError, AuthRequest, Credentials, VerifiedIdentity};
+use crate::base::error_code;
+use crate::base::principal::{PeerCertificate, Principal};
+use crate::base::time::Now;
 use crate::context::{ConnId, EngineContext};
-use crate::error_code;
 use crate::message::ClientSessionRef;
-use crate::principal::{PeerCertificate, Principal};
-use crate::reply;
-use crate::time::Now;
+use crate::wire::reply;
 use vela_base::invariant::broken;
 
 /// Maximum time from accepting a connection to sending CONNECTED, in milliseconds. Slower

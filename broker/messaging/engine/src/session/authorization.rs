@@ -3,13 +3,13 @@
 use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
 use super::{Session, SessionConnection, layouts};
-use crate::authorization::{Operation, ProtectedResource};
+use crate::access::authorization::{Operation, ProtectedResource};
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::layout::ordinary;
 use crate::message::ReplicatorDedupMode;
-use crate::reply;
 use crate::schema::registry::{got, got_or_created};
-use crate::time::Now;
+use crate::wire::reply;
 
 /// The resource that a command names.
 #[derive(Copy, Clone)]

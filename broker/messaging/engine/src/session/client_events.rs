@@ -11,14 +11,14 @@ use super::{
     ProducerOrConsumerLifecycleStage, ProducerOrConsumerMap, ProducerOrConsumerSlot, Session,
     addresses, migration, misdirection,
 };
+use crate::base::error_code;
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{
     ProducerConsumerEvent, ProducerOrConsumerRef, SendReceiptContext, TopicCommand,
 };
-use crate::reply;
-use crate::time::Now;
+use crate::wire::reply;
 
 /// Since this protocol version a peer understands REACHED_END_OF_TOPIC.
 const END_OF_TOPIC_VERSION: i32 = 9;

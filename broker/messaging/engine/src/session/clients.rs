@@ -7,18 +7,18 @@ use super::{
     ClientRequestRejection, ProducerOrConsumerLifecycleStage, ProducerOrConsumerSlot, Session,
     memory,
 };
-use crate::authorization::Operation;
+use crate::access::authorization::Operation;
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::message::{
     AccessMode, KeySharedMeta, MAX_NAME, OpenConsumer, OpenProducer, SchemaCheckState, SubType,
     TopicCommand, is_reserved_subscription,
 };
 use crate::metadata::PartitionNameCheckResult;
 use crate::name::{TopicDomain, TopicName};
-use crate::reply;
 use crate::schema::Schema;
-use crate::time::Now;
+use crate::wire::reply;
 use vela_codec::Frame;
 use vela_proto::{self as proto, ServerError};
 use vela_selector::JmsMessageFilter;

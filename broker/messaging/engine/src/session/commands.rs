@@ -10,11 +10,11 @@ use super::{
     ConnectionStage, ProducerOrConsumerLifecycleStage, Session, authorization, layouts, lookup,
     rechecks, scalable_lists, schemas, transactions, unsupported,
 };
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::message::{ProducerOrConsumerRef, SeekTarget, ShardAndCoreId, TopicCommand};
-use crate::reply;
-use crate::time::Now;
+use crate::wire::reply;
 use vela_log::Position;
 
 /// The server version in CONNECTED. Clients check for the first two words.

@@ -9,11 +9,11 @@ use vela_proto::{BaseCommand, ServerError};
 use super::peer::ConnectedClientInfo;
 use super::rechecks::{self, StaleMetadataRetries};
 use crate::admin::replication;
+use crate::base::error_code;
 use crate::context::{ConnId, EngineContext};
-use crate::error_code;
 use crate::message::ClientSessionRef;
-use crate::output::OutboundFrameQueue;
-use crate::reply;
+use crate::wire::output::OutboundFrameQueue;
+use crate::wire::reply;
 
 /// The stage of a connection's lifecycle, from the handshake to closing.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]

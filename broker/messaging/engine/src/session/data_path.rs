@@ -12,14 +12,14 @@ use super::{
     ConnectionStage, ProducerOrConsumerLifecycleStage, ProducerOrConsumerSlot, Session,
     transactions,
 };
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{
     AckedId, DispatchedEntry, ProducerOrConsumerRef, PublishReceipt, PublishRequest,
     SendPayloadKind, SendReceiptContext, ShardAndCoreId, StaticServerError, TopicCommand,
 };
 use crate::subscription::ENTRY_COST;
-use crate::time::Now;
 use vela_log::Position;
 
 /// The smallest message in a batch, in bytes: the size of its metadata, and metadata with only the payload size.

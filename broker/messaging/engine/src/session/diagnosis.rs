@@ -8,9 +8,9 @@ use vela_limiter::Reason;
 
 use super::SessionThrottleState;
 use crate::admin::diagnosis::{LimitUsage, WaitDiagnosis, WaitReason};
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::contract::InboundStatus;
-use crate::time::Now;
 
 /// Diagnosis treats repeated throttling for one cause as a single period, which ends once the
 /// connection has been unthrottled for this many milliseconds.

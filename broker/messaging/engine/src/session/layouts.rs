@@ -20,10 +20,11 @@ use super::{
     ClientRequestRejection, ConnectionStage, PerCoreSessions, Session, SessionConnection,
     WRITTEN_BELOW, lookup, memory,
 };
+use crate::access::authorization::{Operation, ProtectedResource};
 use crate::admin::TopicCreationSpec;
-use crate::authorization::{Operation, ProtectedResource};
+use crate::base::cost;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::cost;
 use crate::layout::scalable::{ScalableTopic, ScalableTopicCreationBlockReason, name_refusal};
 use crate::layout::{
     ConsumerGroupMember, GroupMemberAssignment, NonScalableTopicLayout, means_scalable, ordinary,
@@ -31,8 +32,7 @@ use crate::layout::{
 use crate::message::{ClientSessionRef, PendingTopicLookup, ProducerOrConsumerRef};
 use crate::metadata::replication;
 use crate::name::TopicName;
-use crate::reply;
-use crate::time::Now;
+use crate::wire::reply;
 use vela_base::invariant::broken;
 use vela_base::sparse::ConstEmptyCollection;
 

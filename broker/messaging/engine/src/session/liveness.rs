@@ -19,10 +19,10 @@
 use vela_codec::encode;
 
 use super::{ConnectionStage, Session, SessionConnection};
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::contract::SocketReadMode;
 use crate::message::{CpuCoreMessage, LivenessProbeRequester, ShardMessage};
-use crate::time::Now;
 use vela_base::sparse::LazyBoxedCollection;
 
 /// Number of keep-alive intervals without a frame after which a rate-limited connection is subject

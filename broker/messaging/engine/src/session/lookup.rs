@@ -11,9 +11,10 @@ use crate::admin::{
     AdminResponse, InternalAdminCaller, LookupAwaitingTopicCreation, TopicCreationSpec,
     TopicRequest,
 };
+use crate::base::cost;
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::cost;
-use crate::error_code;
 use crate::layout::ordinary;
 use crate::message::{
     CrossBrokerOperationMessage, PendingOwnerLookup, PendingTopicLookup, ShardMessage,
@@ -21,9 +22,8 @@ use crate::message::{
 };
 use crate::metadata::{PartitionNameCheckResult, footprint, may_be_partitioned};
 use crate::name::TopicName;
-use crate::reply;
-use crate::time::Now;
 use crate::watch::SubscriberAnnouncement;
+use crate::wire::reply;
 use vela_base::invariant::subtract;
 
 /// Maximum number of pending lookups per connection. At the limit, further frames wait. Answering

@@ -7,12 +7,12 @@ use super::{
     ClientRequestRejection, ConnectionStage, PerCoreSessions, Session, SessionConnection,
     WRITTEN_BELOW,
 };
-use crate::client::SubType;
+use crate::base::client::SubType;
+use crate::base::cost;
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::cost;
-use crate::error_code;
 use crate::message::{OpenConsumer, OpenProducer};
-use crate::time::Now;
 
 /// Commands up to this many bytes are decoded without checking whether the broker has memory for
 /// them.

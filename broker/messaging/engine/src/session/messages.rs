@@ -8,12 +8,12 @@ use super::memory::evict;
 use super::throttling::CompletedSendTotals;
 use super::{PerCoreSessions, Session, liveness, transactions};
 use crate::admin::AdminResponse;
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::message::{
     ClientSessionRef, LivenessProbeRequester, ProducerConsumerEvent, ProducerOrConsumerRef,
     PublishReceipt, SendReceiptContext, SessionMessage,
 };
-use crate::time::Now;
 
 impl PerCoreSessions {
     /// Handles an internal message to a session. It is dropped if the connection has been closed

@@ -13,7 +13,7 @@ use super::{ProducerOrConsumerLifecycleStage, Session};
 use crate::context::EngineContext;
 use crate::message::{ProducerOrConsumerRef, TopicCommand};
 use crate::metadata::migration::MigrationTargetCluster;
-use crate::reply::{self, BrokerServiceUrls};
+use crate::wire::reply::{self, BrokerServiceUrls};
 
 /// Since this protocol version a peer understands TOPIC_MIGRATED.
 const MIGRATION_VERSION: i32 = 20;

@@ -6,10 +6,10 @@
 use vela_proto::ServerError;
 
 use super::{ProducerOrConsumerSlot, Session};
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::message::ShardAndCoreId;
-use crate::time::Now;
 
 /// How long a connection's requests must keep being refused, in seconds. That is longer than a
 /// client needs to follow a shard move.

@@ -57,8 +57,8 @@ use self::traffic::SessionCoreAffinity;
 use super::context::EngineContext;
 use super::message::{ClientSessionRef, PendingTopicLookup, ProducerOrConsumerRef, ShardAndCoreId};
 use super::name::{TopicDomain, TopicName};
-use super::reply;
-use super::time::Now;
+use crate::base::time::Now;
+use crate::wire::reply;
 use vela_base::sparse::LazyBoxedCollection;
 
 /// A connection's pending output, in bytes, below which the connection may be sent more: buffered

@@ -14,12 +14,12 @@ use vela_base::invariant::{broken, invariant, subtract};
 
 use super::{ConnectionStage, PerCoreSessions, Session, revocation};
 use crate::admin::ClientConnectionInfo;
+use crate::base::time::Now;
 use crate::context::{ConnId, EngineContext};
 use crate::message::{
     ClientSessionRef, CoreId, CpuCoreMessage, EngineMessage, SessionHandoffPayload,
     SessionHandoffStep, SessionMessage, ShardAndCoreId,
 };
-use crate::time::Now;
 
 /// A session in transit between two cores.
 struct SessionInTransit {

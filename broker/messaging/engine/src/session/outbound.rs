@@ -9,8 +9,8 @@ use vela_limiter::{Latch, Reason};
 use vela_proto::base_command::Type;
 
 use super::throttling::SessionThrottleState;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::time::Now;
 
 /// Pending output at which a session stops reading, in bytes. Far above one batch of responses, so that only a peer
 /// that does not read reaches it.

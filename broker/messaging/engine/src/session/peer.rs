@@ -9,7 +9,7 @@ use vela_proto::{CommandConnect, CommandProducer, ServerError};
 
 use super::ClientRequestRejection;
 use crate::admin::ClientConnectionInfo;
-use crate::error_code::ClientLibrary;
+use crate::base::error_code::ClientLibrary;
 use crate::message::ReplicatorDedupMode;
 use crate::name::{TopicDomain, TopicName};
 

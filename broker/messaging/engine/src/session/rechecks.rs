@@ -16,10 +16,10 @@ use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
 use super::{ClientRequestRejection, ConnectionStage, PerCoreSessions, Session, SessionConnection};
 use super::{authorization, memory, transactions, turns};
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::reply;
-use crate::time::Now;
+use crate::wire::reply;
 
 /// Maximum number of error responses that one connection holds back until their requests are
 /// rechecked with fresh metadata. Further requests are answered at once, usually with a retriable

@@ -7,12 +7,12 @@ use super::authorization::{check_and_record, permits};
 use super::{
     ProducerOrConsumerLifecycleStage, ProducerOrConsumerMap, ProducerOrConsumerSlot, Session,
 };
-use crate::authorization::{Operation, ProtectedResource};
+use crate::access::authorization::{Operation, ProtectedResource};
+use crate::base::keys::{KeyedSlab, SessionKey, SlabKey};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::keys::{KeyedSlab, SessionKey, SlabKey};
 use crate::message::{ProducerOrConsumerRef, ShardAndCoreId, TopicCommand};
 use crate::name::TopicName;
-use crate::time::Now;
 
 /// Maximum number of permission checks per event loop iteration. The session that reaches the limit
 /// is still checked completely, and the other sessions follow in later iterations.

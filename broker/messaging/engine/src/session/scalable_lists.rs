@@ -10,11 +10,11 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 use super::authorization::permits;
 use super::rechecks::{self, ClientChosenId};
 use super::{ClientRequestRejection, PerCoreSessions, Session, layouts};
-use crate::authorization::{Operation, ProtectedResource};
+use crate::access::authorization::{Operation, ProtectedResource};
 use crate::context::EngineContext;
 use crate::layout::scalable::ScalableTopic;
 use crate::name::TopicName;
-use crate::{cost, reply};
+use crate::{base::cost, wire::reply};
 
 /// Maximum number of unsent changes for a watcher whose client does not read. Beyond this the
 /// connection is closed, and the client gets the full list when it reconnects.

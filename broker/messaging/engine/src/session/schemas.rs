@@ -4,8 +4,8 @@ use vela_proto::{self as proto, ServerError};
 
 use super::Session;
 use super::authorization::permits;
+use crate::access::authorization::{Operation, ProtectedResource, schema_owner};
 use crate::admin::replication::UNLESS_DELETED;
-use crate::authorization::{Operation, ProtectedResource, schema_owner};
 use crate::context::EngineContext;
 use crate::layout::ordinary;
 use crate::message::{ReplicatorDedupMode, ShardMessage};

@@ -14,13 +14,13 @@ use super::turns::{self, SessionWorkQueues};
 use super::{ConnectionStage, Session, SessionConnection};
 use crate::admin::ClientConnectionInfo;
 use crate::admin::diagnosis::{ThrottledConnection, ThrottledConnectionPage};
+use crate::base::keys::{KeyedSlab, SessionKey, SlabKey};
+use crate::base::time::Now;
 use crate::context::{ConnId, EngineContext};
 use crate::contract::InboundStatus;
 use crate::contract::SocketReadMode;
-use crate::keys::{KeyedSlab, SessionKey, SlabKey};
 use crate::message::{ClientSessionRef, ProducerOrConsumerRef, ShardAndCoreId};
-use crate::output::OutboundFrameQueue;
-use crate::time::Now;
+use crate::wire::output::OutboundFrameQueue;
 use vela_base::invariant::broken;
 
 /// Number of slots of the session table that are scanned for one page of the diagnosis of throttled

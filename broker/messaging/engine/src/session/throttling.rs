@@ -14,12 +14,12 @@ use super::diagnosis::ThrottleHistory;
 use super::lookup::MAX_LOOKUPS;
 use super::outbound::OutboundBackpressureState;
 use super::{ConnectionStage, PerCoreSessions, Session};
+use crate::base::time::Now;
+use crate::context::settings::PublishThrottleMode;
 use crate::context::{ConnId, EngineContext};
 use crate::contract::InboundStatus;
 use crate::contract::SocketReadMode;
 use crate::message::{ClientSessionRef, SendReceiptContext};
-use crate::settings::PublishThrottleMode;
-use crate::time::Now;
 use vela_base::invariant::subtract;
 
 /// The throttling state of one session, and the counters that drive it.

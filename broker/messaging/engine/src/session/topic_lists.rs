@@ -9,14 +9,14 @@ use vela_proto::{self as proto, ServerError, command_get_topics_of_namespace::Mo
 
 use self::listing::{PendingTopicListing, TopicListingPurpose, pattern_fingerprint};
 use super::{ConnectionStage, PerCoreSessions, SessionConnection, WRITTEN_BELOW};
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::message::{CpuCoreMessage, CrossBrokerOperationMessage, TopicListScope};
 use crate::name::{MAX_ENTITY, TopicDomain, TopicName};
-use crate::reply;
-use crate::time::Now;
 use crate::watch::discovery::TopicDiscoveries;
 use crate::watch::{TopicListWatcher, TopicPattern, TopicPatternError, is_full_page, topics_hash};
+use crate::wire::reply;
 use vela_base::invariant::{broken, subtract};
 use vela_base::sparse::LazyBoxedCollection;
 

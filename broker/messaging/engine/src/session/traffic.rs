@@ -1,8 +1,8 @@
 //! Detects the core that most of a session's receipts and deliveries come from, so that the
 //! connection can move there.
 
+use crate::base::time::Now;
 use crate::message::CoreId;
-use crate::time::Now;
 
 /// A period for measuring which core a session's traffic comes from ends when it has lasted this
 /// many milliseconds and has seen this many entries.

@@ -8,18 +8,18 @@ use vela_log::transactions::{TxnDecision, TxnId};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::{ClientRequestRejection, Session, addresses, authorization};
+use crate::access::authorization::{Operation, ProtectedResource};
 use crate::admin::transactions::{
     COORDINATORS, TransactionRequest, TransactionResponse, coordinator_topic,
 };
 use crate::admin::{AdminResponse, InternalAdminCaller};
-use crate::authorization::{Operation, ProtectedResource};
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::layout::ordinary;
 use crate::message::{AckedId, SendTransactionInfo, StaticServerError, TransactionalAck};
 use crate::name::TopicName;
-use crate::reply;
-use crate::time::Now;
+use crate::wire::reply;
 
 /// Maximum number of transaction requests to coordinators and topics that one connection may have
 /// in flight. At the limit, further frames wait.

@@ -13,9 +13,9 @@ use vela_proto::base_command::Type;
 
 use super::ending::ClosingSessionSet;
 use super::{PerCoreSessions, Session, rechecks};
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::message::ClientSessionRef;
-use crate::time::Now;
 
 /// The budget for expensive commands per event loop iteration, in cost units. This allows sixteen
 /// SUBSCRIBEs.

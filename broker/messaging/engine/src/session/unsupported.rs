@@ -4,7 +4,7 @@ use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
 use super::SessionConnection;
 use crate::context::EngineContext;
-use crate::reply;
+use crate::wire::reply;
 
 const NO_TXN: &str = "Transactions are not enabled on this broker: transactionCoordinatorEnabled";
 const OF_BROKERS: &str = "Only the coordinator ends a transaction on a topic: send END_TXN";

@@ -13,12 +13,12 @@ use crate::admin::{
     AdminRequest, AdminResponder, AdminResponse, SubscriptionRequest, TopicMetricsPage,
     TopicPageToken, TopicRequest,
 };
+use crate::base::cost;
+use crate::base::keys::TopicKey;
 use crate::commit::{AfterCommitAction, BROKEN};
-use crate::cost;
-use crate::keys::TopicKey;
+use crate::context::namespaces::TOO_MANY;
 use crate::message::TopicTransactionResponse;
 use crate::name::{SEGMENT_SCHEME, TopicDomain, TopicName};
-use crate::namespaces::TOO_MANY;
 use crate::topic::admin::diagnosis::DiagnosisFindingCollector;
 use crate::topic::admin::metrics::{self, MetricsCollectionWorkBudget};
 use crate::topic::admin::{self, properties};

@@ -6,8 +6,8 @@ use vela_log::sorted::EntryLookupTarget;
 use vela_log::{REMEDY, TopicId};
 
 use super::ShardContext;
+use crate::base::timers::{ShardTimerAction, ShardTimerQueue};
 use crate::commit::CommitLog;
-use crate::timers::{ShardTimerAction, ShardTimerQueue};
 
 /// Delay before damaged data is read again, in milliseconds.
 const RECHECK_MS: u64 = 10_000;

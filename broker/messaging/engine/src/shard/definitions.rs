@@ -14,12 +14,12 @@ use vela_limiter::{Charge, FixedShares, Kind, Owner};
 
 use super::{Shard, ShardContext, ShardMoveDestination};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicCreationSpec, TopicRequest};
+use crate::base::timers::ShardTimerAction;
 use crate::commit::AfterCommitAction;
 use crate::context::{EngineContext, MetadataRequest, MetadataWriteError, MetadataWriteRequester};
 use crate::message::ShardMessage;
 use crate::metadata::PartitionNameCheckResult;
 use crate::name::{TopicDomain, TopicName};
-use crate::timers::ShardTimerAction;
 use crate::topic::segment::{self, ScalableSegmentNameResolution};
 
 /// Maximum number of a shard's reserved topic names plus the requests waiting for them. Further

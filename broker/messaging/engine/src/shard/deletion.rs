@@ -12,8 +12,8 @@ use vela_metadata::keys::{self, MetadataKeySet, Table};
 
 use super::{Shard, ShardContext};
 use crate::admin::{AdminResponder, AdminResponse};
+use crate::base::keys::TopicKey;
 use crate::context::{EngineContext, MetadataRequest, MetadataWriteRequester};
-use crate::keys::TopicKey;
 use crate::limits::RunningJobGuard;
 use crate::name::TopicName;
 use crate::topic::admin::metrics::take_traffic;

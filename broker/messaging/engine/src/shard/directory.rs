@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use vela_log::{TopicId, TopicState};
 
-use crate::client::ShardId;
-use crate::keys::{KeyedSlab, TopicKey, TopicSlot};
+use crate::base::client::ShardId;
+use crate::base::keys::{KeyedSlab, TopicKey, TopicSlot};
 use crate::name::TopicName;
 use crate::topic::Topic;
 

@@ -11,7 +11,7 @@ use vela_log::idle::weight::loaded_bytes;
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext};
 use crate::context::EngineContext;
-use crate::idle_totals::NOTABLE_BACKLOG;
+use crate::context::idle_totals::NOTABLE_BACKLOG;
 use crate::topic::Topic;
 
 /// Number of large-backlog topics kept loaded across all shards. Each shard may keep at least two.

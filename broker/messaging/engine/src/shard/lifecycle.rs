@@ -21,18 +21,18 @@ use super::overdue::OverdueTopicPollQueue;
 use super::sweep::{PeriodicCheckScheduler, PolicyChangeScope};
 use super::unloading::UnusedTopicQueue;
 use super::{Shard, ShardContext};
-use crate::cluster::BrokerId;
+use crate::base::time::Now;
+use crate::base::timers::ShardTimerQueue;
 use crate::commit::resends::Resends;
 use crate::commit::{
     CommitLog, CopyOnWriteTopicState, InMemoryEntryIndexSize, SortedTableJobScheduler,
 };
 use crate::compaction::is_companion;
+use crate::context::cluster::BrokerId;
+use crate::context::parts::ShardParts;
 use crate::message::CoreId;
 use crate::name::TopicName;
-use crate::parts::ShardParts;
 use crate::subscription::ORPHAN_MS;
-use crate::time::Now;
-use crate::timers::ShardTimerQueue;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::clients::{ProducerConsumerRegistry, moving_error};
 use crate::topic::{Topic, compaction};

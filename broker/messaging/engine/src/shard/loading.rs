@@ -17,13 +17,13 @@ use vela_log::{REMEDY, TopicId};
 
 use super::{Shard, ShardContext};
 use crate::admin::{AdminRequest, AdminResponder, AdminResponse, TopicRequest};
+use crate::base::cost;
+use crate::base::error_code;
+use crate::base::keys::TopicKey;
+use crate::base::timers::PeriodicCheckKind;
 use crate::compaction::delete_companion;
-use crate::cost;
-use crate::error_code;
-use crate::keys::TopicKey;
 use crate::message::{ProducerOrConsumerRef, ShardMessage};
 use crate::name::TopicName;
-use crate::timers::PeriodicCheckKind;
 use crate::topic::lifetime::idle::IdleTopicCheckResult;
 use crate::topic::{compaction, residence, segment};
 

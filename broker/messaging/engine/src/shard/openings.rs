@@ -8,15 +8,15 @@ use super::definitions::{TopicCreationBlockReason, being_created};
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext, unloading};
 use crate::admin::{ShardTopicList, TopicNameRange};
-use crate::cost;
-use crate::error_code;
-use crate::keys::TopicKey;
+use crate::base::cost;
+use crate::base::error_code;
+use crate::base::keys::TopicKey;
+use crate::context::namespaces::TOO_MANY;
 use crate::message::{
     ClientSessionRef, OpenConsumer, PendingTopicLookup, ProducerOrConsumerRef, SchemaCheckState,
     SessionMessage, TopicCommand, TopicExistsResponse,
 };
 use crate::name::{TopicDomain, TopicName};
-use crate::namespaces::TOO_MANY;
 use crate::schema::registry::{post_request, refuse_request};
 use crate::schema::request::{SchemaCheckResult, SchemaRequest};
 use crate::topic::clients::{

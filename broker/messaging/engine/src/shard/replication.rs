@@ -8,7 +8,7 @@ use super::idle::{self, PAUSE_MS, STEP_LOADS};
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext};
 use crate::admin::replication::ReplicatorStatusReport;
-use crate::timers::ShardTimerAction;
+use crate::base::timers::ShardTimerAction;
 use crate::topic::replication::reading::{self, REPEAT_MS};
 
 /// Schedules a pass at time `at` that loads the topics with a replication backlog, unless there are

@@ -14,11 +14,11 @@ use super::damage::DamagedDataLocation;
 use super::directory::LoadedTopicMap;
 use super::{Shard, ShardContext, definitions, loading};
 use crate::admin::AdminResponse;
+use crate::base::error_code;
+use crate::base::timers::ShardTimerAction;
 use crate::commit::{AfterCommitAction, BROKEN, CopyOnWriteTopicState, TopicLoadAction};
 use crate::context::{MetadataRequest, MetadataWriteRequester};
-use crate::error_code;
 use crate::message::SessionMessage;
-use crate::timers::ShardTimerAction;
 use crate::topic::admin::metrics::note_age;
 use crate::topic::commands::{respond, respond_failed};
 

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use super::{Shard, ShardContext, idle, loading};
+use crate::base::keys::{SlabKey, TopicKey};
+use crate::base::timers::{PeriodicCheckKind, ShardTimerAction};
 use crate::commit::full_disk::PATIENCE_MS;
 use crate::context::EngineContext;
-use crate::keys::{SlabKey, TopicKey};
 use crate::metadata::BacklogQuotaLimits;
 use crate::name::{SEGMENT_SCHEME, TopicDomain};
-use crate::timers::{PeriodicCheckKind, ShardTimerAction};
 use crate::topic::lifetime::{self, PeriodicTopicCheckOutcome};
 
 /// Maximum number of topic name ranges with pending policy changes per shard. Beyond that, policies

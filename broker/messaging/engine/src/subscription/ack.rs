@@ -6,11 +6,11 @@ use super::content::stored_batch_size;
 use super::pending_acks::PendingAckRequeueReason;
 use super::selection::excerpts::FilteredBatchAckMapper;
 use super::{Subscription, TopicLogView, cumulative, masked, memory, recall, selection};
+use crate::base::error_code;
+use crate::base::keys::ConsumerKey;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
-use crate::time::Now;
 use vela_base::invariant::broken;
 use vela_log::{self as log, CursorAckOutcome, LogRecord, Position};
 

@@ -10,7 +10,7 @@ use rustc_hash::FxHasher;
 use vela_codec::hot::MetadataView;
 
 use super::memory::POSITION_BYTES;
-use crate::keys::ConsumerKey;
+use crate::base::keys::ConsumerKey;
 use vela_log::Position;
 
 /// Maximum number of incomplete chunked messages per subscription that are bound to a consumer.
@@ -216,7 +216,7 @@ mod tests {
     #![allow(clippy::expect_used)]
 
     use super::*;
-    use crate::keys::SlabKey;
+    use crate::base::keys::SlabKey;
 
     fn c(place: u32) -> ConsumerKey {
         ConsumerKey::new(place)

@@ -12,10 +12,10 @@ use std::ops::{Index, IndexMut};
 use super::chunks::{Chunk, UnfinishedChunkCount};
 use super::cumulative::CumulativeAcks;
 use super::permits::{ConsumerPermitBalance, Permits};
-use crate::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
+use crate::base::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
+use crate::base::meter::{EntryRateMeter, EventRateMeter, FirstAndLastEventTimes};
+use crate::base::time::Now;
 use crate::message::{DispatchedEntry, OpenConsumer, ProducerOrConsumerRef, StaticServerError};
-use crate::meter::{EntryRateMeter, EventRateMeter, FirstAndLastEventTimes};
-use crate::time::Now;
 use vela_base::invariant::subtract;
 
 /// Maximum number of bytes dispatched to a consumer but not yet written to its socket. Dispatch to

@@ -10,7 +10,7 @@ use vela_proto::ServerError;
 
 use super::Subscription;
 use super::reservations::takes_any;
-use crate::keys::ConsumerKey;
+use crate::base::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
 
 const PASSES_UNCOMMITTED: StaticServerError = (

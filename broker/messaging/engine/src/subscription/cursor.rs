@@ -5,9 +5,9 @@
 use super::delayed::bookmark;
 use super::{Subscription, TopicLogView, roles};
 
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::message::{OpenConsumer, ProducerOrConsumerRef};
-use crate::time::Now;
 use vela_base::invariant::invariant;
 use vela_log::{CursorAckState, LogRecord, Position, TopicState};
 

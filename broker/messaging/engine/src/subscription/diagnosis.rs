@@ -16,9 +16,9 @@ use crate::admin::diagnosis::{
 };
 use crate::admin::replication::ReplicatorState;
 use crate::admin::{DispatchRateScope, ExceededDispatchRate};
+use crate::base::keys::ConsumerKey;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::keys::ConsumerKey;
-use crate::time::Now;
 use vela_log::{Position, TopicState};
 
 /// How long a dropped message of a non-persistent topic counts as deliverable, in milliseconds.

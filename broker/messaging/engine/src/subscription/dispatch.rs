@@ -22,13 +22,13 @@ use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
 use super::unacked::PerCoreUnackedCounter;
 use super::{Subscription, TopicLogView, held_chunks, masked};
+use crate::base::keys::{ConsumerKey, SubscriptionKey, TopicKey};
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::time::Now;
 use crate::commit::catch_up::STRIDE;
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
-use crate::keys::{ConsumerKey, SubscriptionKey, TopicKey};
-use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{DispatchedEntry, SessionMessage};
-use crate::time::Now;
 use vela_log::{AckedId, Position};
 
 /// Maximum number of entries that one subscription dispatches before yielding to other subscriptions.

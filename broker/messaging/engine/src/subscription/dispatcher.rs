@@ -10,9 +10,9 @@ use super::key_shared::KeySharedDispatcher;
 use super::leftovers::DeferredDropQueue;
 use super::single::SingleActiveDispatcher;
 use super::sticky::{HashSlot, HashSlotAssignmentError, HashSlotAssignmentMode};
-use crate::keys::ConsumerKey;
+use crate::base::keys::ConsumerKey;
+use crate::context::settings::Settings;
 use crate::message::{OpenConsumer, SubType};
-use crate::settings::Settings;
 use vela_log::Position;
 
 /// The properties of an entry that a dispatcher uses to choose a consumer.

@@ -10,8 +10,8 @@ use super::Subscription;
 use super::chunks::Chunk;
 use super::memory::POSITION_BYTES;
 use super::pending_acks::PendingAcks;
-use crate::keys::ConsumerKey;
-use crate::time::Now;
+use crate::base::keys::ConsumerKey;
+use crate::base::time::Now;
 
 /// Number of tracked pending chunks that are checked for having been acknowledged on each delivery,
 /// and (`SWEEP_STEPS_AT_REST`) on each measurement of the subscription's memory.

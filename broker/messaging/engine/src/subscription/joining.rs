@@ -6,12 +6,12 @@ use super::Subscription;
 use super::consumers::Consumer;
 use super::dispatcher::Dispatcher;
 use super::sticky::HashSlotAssignmentError;
-use crate::client::{ClientSessionRef, ProducerOrConsumerRef, SubType};
+use crate::base::client::{ClientSessionRef, ProducerOrConsumerRef, SubType};
+use crate::base::error_code;
+use crate::base::keys::{ConsumerKey, SlabKey};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::keys::{ConsumerKey, SlabKey};
 use crate::message::OpenConsumer;
-use crate::time::Now;
 
 /// Consumers that may wait for a seek to finish; more are refused.
 const MAX_WAITING: usize = 4096;

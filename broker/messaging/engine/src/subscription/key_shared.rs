@@ -17,9 +17,9 @@ use super::sticky::{
     ConsumerIndex, DrainingHashStats, HashSlot, HashSlotAssignmentError, HashSlotAssignmentMode,
     HashSlotAssignmentPolicy, KeySharedDispatchDecision, KeyToConsumerRouter, StickyKeySelector,
 };
-use crate::keys::{ConsumerKey, SlabKey};
+use crate::base::keys::{ConsumerKey, SlabKey};
+use crate::context::settings::Settings;
 use crate::message::KeySharedMeta;
-use crate::settings::Settings;
 use vela_log::Position;
 
 /// Maximum number of entries that a Key_Shared subscription has read and that wait for their key's

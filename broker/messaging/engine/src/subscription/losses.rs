@@ -17,7 +17,7 @@ use super::dispatcher::EntryDispatchKeys;
 use super::memory::POSITION_BYTES;
 use super::redeliveries::RedeliveryCause;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
-use crate::keys::ConsumerKey;
+use crate::base::keys::ConsumerKey;
 
 /// Number of a lost consumer's oldest pending entries that become suspected of having crashed it.
 const SUSPECTS_EACH: usize = 32;

@@ -13,7 +13,7 @@ use super::ack::is_next_whole_entry;
 use super::dispatch::TURN_ENTRIES;
 use super::dispatcher::Dispatcher;
 use super::leftovers::DeferredDropQueue;
-use crate::error_code;
+use crate::base::error_code;
 use crate::message::{AckedId, StaticServerError};
 use crate::name::{TopicDomain, TopicName};
 

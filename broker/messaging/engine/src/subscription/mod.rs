@@ -48,13 +48,13 @@ use self::redeliveries::PendingRedeliveryCounts;
 use self::replicator::Replicator;
 use self::sticky::HashSlot;
 use self::throttle::DispatchThrottleState;
+use crate::base::keys::ConsumerKey;
+use crate::base::meter::{EventRateMeter, FirstAndLastEventTimes};
 use crate::commit::CommitLog;
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
-use crate::keys::ConsumerKey;
 use crate::message::{OpenConsumer, ProducerConsumerKey, ProducerOrConsumerRef, SubType};
 use crate::metadata::UnackedMessageLimits;
-use crate::meter::{EventRateMeter, FirstAndLastEventTimes};
 use vela_log::{CursorAckState, CursorId, CursorRole, Position, SequentialReadHint, TopicState};
 
 /// How long a non-durable subscription waits for its consumer to reconnect after a seek, in milliseconds.

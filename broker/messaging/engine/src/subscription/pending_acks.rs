@@ -12,7 +12,7 @@ use std::collections::btree_map::Entry;
 use super::memory::POSITION_BYTES;
 use super::permits::Permits;
 use super::sticky::HashSlot;
-use crate::keys::{ConsumerKey, SlabKey};
+use crate::base::keys::{ConsumerKey, SlabKey};
 use vela_base::invariant::{broken, subtract};
 use vela_log::Position;
 

@@ -14,10 +14,10 @@ use super::dispatcher::Dispatcher;
 use super::pending_acks::{PendingAckEntry, PendingAckRequeueReason};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView, redeliveries};
+use crate::base::keys::{ConsumerKey, TopicKey};
+use crate::base::time::Now;
 use crate::commit::catch_up::STRIDE;
 use crate::context::EngineContext;
-use crate::keys::{ConsumerKey, TopicKey};
-use crate::time::Now;
 
 /// Starts requeuing all pending entries of a consumer. Completes immediately if there are only a
 /// few. No redelivery count rises, because the consumer may have only prefetched any of them.

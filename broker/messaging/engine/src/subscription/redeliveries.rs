@@ -6,10 +6,10 @@ use vela_base::invariant::broken;
 use vela_log::{Feature, LogRecord, Position};
 
 use super::{Subscription, TopicLogView};
+use crate::base::keys::ConsumerKey;
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::keys::ConsumerKey;
-use crate::lapses::DroppedGuaranteeReason;
-use crate::time::Now;
 
 /// Number of redelivery counts updated per step. Dispatch waits for the remaining steps, as it does
 /// while a consumer's pending entries are [requeued](super::recall).

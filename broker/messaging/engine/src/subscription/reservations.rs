@@ -18,11 +18,11 @@ use super::ack::{MAX_WORDS, PendingAckRemovalResult, WIDE_SET};
 use super::memory::{LowMemoryAckAdmissionPolicy, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView, cumulative};
-use crate::authorization::shares::allows_role;
+use crate::access::authorization::shares::allows_role;
+use crate::base::keys::{ConsumerKey, SlabKey, SubscriptionKey};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::keys::{ConsumerKey, SlabKey, SubscriptionKey};
 use crate::message::{AckedId, StaticServerError, SubType, TransactionalAck};
-use crate::time::Now;
 
 /// Maximum number of pending transactional acknowledgments per topic; a batch counts once per 64
 /// messages. Bounded because all of a transaction's acknowledgments are applied within one event

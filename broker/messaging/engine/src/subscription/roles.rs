@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 use vela_log::CursorRole::{self, Compaction, Durable, Reader, Replicator};
 
 use super::Subscription;
-use crate::keys::{KeyedSlab, SubscriptionKey};
+use crate::base::keys::{KeyedSlab, SubscriptionKey};
 
 /// Defines predicates on cursor roles. Each predicate lists every role, so a new role does not
 /// compile until every predicate handles it.

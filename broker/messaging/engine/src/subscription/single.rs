@@ -10,10 +10,10 @@
 
 use super::consumers::{Consumer, ConsumerSet};
 use super::sticky::{FixedRangeSelector, HashSlotAssignmentError, range_slot};
-use crate::keys::{ConsumerKey, SlabKey};
+use crate::base::keys::{ConsumerKey, SlabKey};
+use crate::base::murmur::murmur3;
+use crate::context::settings::Settings;
 use crate::message::{OpenConsumer, SubType};
-use crate::murmur::murmur3;
-use crate::settings::Settings;
 
 /// Number of points per consumer on the consistent hash ring.
 const POINTS: u32 = 100;

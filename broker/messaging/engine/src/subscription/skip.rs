@@ -2,9 +2,9 @@
 
 use super::ack::PendingAckRemovalResult;
 use super::{Subscription, TopicLogView, memory};
+use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::message::{AckedId, StaticServerError};
-use crate::time::Now;
 
 /// Acknowledges readable entries, or parts of them, for an admin request. Returns an error if there
 /// was no memory to record all acknowledgments.

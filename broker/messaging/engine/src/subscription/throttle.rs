@@ -3,7 +3,7 @@
 
 use super::Subscription;
 use crate::admin::DispatchThrottleStats;
-use crate::keys::{GroupKey, SubscriptionKey, TopicKey};
+use crate::base::keys::{GroupKey, SubscriptionKey, TopicKey};
 use crate::metadata::MessageAndByteRate;
 
 /// Names a dispatch rate limiter of this core.

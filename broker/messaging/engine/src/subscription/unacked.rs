@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::base::keys::{SubscriptionKey, TopicKey};
 use crate::context::EngineContext;
-use crate::keys::{SubscriptionKey, TopicKey};
 use crate::subscription::Subscription;
 use crate::subscription::held_chunks::acknowledgeable;
 use vela_base::invariant::subtract;

@@ -14,21 +14,21 @@ use vela_limiter::Reason;
 use vela_log::TopicId;
 use vela_proto::ServerError;
 
+use crate::base::error_code;
+use crate::base::keys::{ConsumerKey, ProducerKey, SubscriptionKey, TopicKey};
+use crate::base::time::Now;
+use crate::base::timers::{ShardTimerAction, ShardTimerQueue};
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::keys::{ConsumerKey, ProducerKey, SubscriptionKey, TopicKey};
 use crate::message::{
     ClientSessionRef, LivenessProbeRequester, OpenConsumer, OpenProducer, ProducerConsumerEvent,
     ProducerConsumerKey, ProducerOrConsumerRef, PublishRequest, SendReceiptContext, SessionMessage,
     ShardMessage, TopicCommand,
 };
 use crate::name::TopicName;
-use crate::reply;
 use crate::schema::SchemaId;
 use crate::schema::registry::post_request;
 use crate::schema::request::{SchemaQuery, SchemaRequest, SchemaRequester};
-use crate::time::Now;
-use crate::timers::{ShardTimerAction, ShardTimerQueue};
+use crate::wire::reply;
 
 /// Maximum number of commands, plus the message ids in them, queued behind a pending PRODUCER or
 /// SUBSCRIBE request. A client that sends more is disconnected.

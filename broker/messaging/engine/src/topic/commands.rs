@@ -10,16 +10,16 @@ use super::lifetime::readers;
 use super::produce::{access, terminate};
 use super::{Topic, TopicContext, reads, replicated_subscriptions, transactions};
 use crate::admin::{AdminResponder, AdminResponse};
+use crate::base::error_code;
+use crate::base::keys::{ConsumerKey, SubscriptionKey};
 use crate::commit::{AfterCommitAction, AfterCommitResponse, BROKEN};
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{
     AckPart, ProducerConsumerEvent, ProducerOrConsumerRef, SessionMessage, StaticServerError,
     TopicCommand,
 };
-use crate::reply;
 use crate::subscription::{losses, roles};
+use crate::wire::reply;
 
 /// A consumer, and the request id of a command from it that awaits a response.
 #[derive(Copy, Clone, Debug)]

@@ -1,12 +1,12 @@
-//! The one place where a topic accounts for the messages that it [discards](crate::discards).
+//! The one place where a topic accounts for the messages that it [discards](crate::base::discards).
 
 use std::collections::BTreeMap;
 
 use super::consume::cursor::backlog;
 use super::{Topic, TopicContext};
+use crate::base::discards::Discard;
+use crate::base::keys::SubscriptionKey;
 use crate::context::EngineContext;
-use crate::discards::Discard;
-use crate::keys::SubscriptionKey;
 use crate::subscription::roles;
 
 #[inline]

@@ -9,7 +9,7 @@ use vela_log::{MARK_PREFIX, TopicState};
 use super::Topic;
 use super::admin::properties;
 use super::produce::marks;
-use crate::cost;
+use crate::base::cost;
 use crate::name::TopicName;
 use crate::subscription::{Subscription, roles};
 

@@ -5,12 +5,12 @@ use vela_log::{LedgerRolloverPolicy, LogEntryReadResult, LogRecord, Position, Se
 
 use super::Topic;
 use super::lifetime::{readers, retention};
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::message::StaticServerError;
 use crate::subscription::roles;
-use crate::time::Now;
 
 /// The error for a SEND whose entry could not be added to the topic's in-memory entry index because
 /// of a bug.

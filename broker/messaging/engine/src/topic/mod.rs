@@ -46,22 +46,22 @@ use self::produce::rate::{self, TopicRate};
 use self::produce::{Producer, dedup, terminate};
 use self::reads::{PendingReadRequest, TrailingMarkerEntryRange};
 use crate::admin::TrafficTotals;
+use crate::base::discards::{Discard, DiscardedMessageCounts};
+use crate::base::keys::{GroupKey, KeyedSlab, ProducerKey, SubscriptionKey, TopicKey};
+use crate::base::meter::{TrafficMeters, WriteMeter};
+use crate::base::time::Now;
+use crate::base::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
 use crate::commit::{CommitLog, CopyOnWriteTopicState};
 use crate::compaction::CompactedView;
 use crate::context::EngineContext;
-use crate::discards::{Discard, DiscardedMessageCounts};
-use crate::keys::{GroupKey, KeyedSlab, ProducerKey, SubscriptionKey, TopicKey};
 use crate::limits::PerCoreLimiters;
 use crate::metadata::Retention;
-use crate::meter::{TrafficMeters, WriteMeter};
 use crate::name::{TopicDomain, TopicName};
 use crate::subscription::consumers::ConsumerPermitStats;
 use crate::subscription::delayed::bookmark;
 use crate::subscription::replicator::Replicator;
 use crate::subscription::roles::{self, SubscriptionSlab};
 use crate::subscription::{Subscription, TopicLogView};
-use crate::time::Now;
-use crate::timers::{ShardTimerAction, ShardTimerQueue, TopicTimerAction};
 
 /// The shard and core state that a topic uses while it handles an event.
 pub(crate) struct TopicContext<'a> {

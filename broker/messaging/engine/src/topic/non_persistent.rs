@@ -20,19 +20,19 @@ use super::ledgers::NO_LEDGER_ID;
 use super::produce::dedup::DUPLICATE;
 use super::produce::rate;
 use super::{Topic, TopicContext, discards};
+use crate::base::discards::Discard;
+use crate::base::keys::{ConsumerKey, ProducerKey};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::discards::Discard;
-use crate::keys::{ConsumerKey, ProducerKey};
 use crate::message::{DispatchedEntry, PublishReceipt, PublishRequest, SessionMessage};
 use crate::metadata::MessageAndByteRate;
-use crate::output::COPY_LIMIT;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::dispatch::OutgoingEntry;
 use crate::subscription::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use crate::subscription::permits::Permits;
 use crate::subscription::replicator::dispatch::{ReplicationDecision, judge};
 use crate::subscription::{Subscription, prepare, roles};
-use crate::time::Now;
+use crate::wire::output::COPY_LIMIT;
 
 /// The position under which dispatchers see every entry. No acknowledgment would remove what they
 /// keep for each position.

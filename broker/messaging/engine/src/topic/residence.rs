@@ -8,10 +8,10 @@ use vela_log::summary::IdleTopicSummary;
 use super::lifetime::{offload, quota, readers};
 use super::{Topic, TopicContext, compaction};
 use crate::admin::{CompactionStatus, OffloadStatus};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
+use crate::base::timers::PeriodicCheckKind;
 use crate::limits::nanos;
 use crate::subscription::roles;
-use crate::timers::PeriodicCheckKind;
 
 /// How long a topic with a pollable status, such as that of a compaction, stays loaded after its
 /// last use, in milliseconds.

@@ -17,19 +17,19 @@ use super::lifetime::{inactive, readers, retention};
 use super::produce::terminate;
 use super::{Topic, TopicContext, transactions};
 use crate::admin::{AdminResponder, ScalableTopicSegmentUsage};
+use crate::base::error_code;
+use crate::base::keys::SubscriptionKey;
+use crate::base::time::Now;
+use crate::base::timers::TopicTimerAction;
 use crate::commit::AfterCommitResponse;
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::keys::SubscriptionKey;
 use crate::message::SubType;
 use crate::metadata::footprint;
 use crate::metadata::scalable::{self, ScalableSubscriptionRecord};
 use crate::name::TopicName;
 use crate::subscription::roles;
 use crate::subscription::selection::finished_consumer;
-use crate::time::Now;
-use crate::timers::TopicTimerAction;
-use crate::{cost, key_writes};
+use crate::{base::cost, context::key_writes};
 
 /// Delay before the metadata record that a subscription has fully consumed a sealed segment of a
 /// scalable topic is checked and written again, in milliseconds.

@@ -5,7 +5,7 @@ use vela_codec::entry::Entry;
 use vela_log::Position;
 
 use super::Topic;
-use crate::keys::ProducerKey;
+use crate::base::keys::ProducerKey;
 use crate::subscription::chunks::Chunk;
 
 /// Time after its first chunk at which a message counts as abandoned, in milliseconds. By default,

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use vela_limiter::{Account, Charge, Kind};
 
 use super::TopicOrNamespaceWatcherIndex;
-use crate::client::ClientSessionRef;
-use crate::cost;
+use crate::base::client::ClientSessionRef;
+use crate::base::cost;
 
 struct TopicChange {
     name: Arc<str>,

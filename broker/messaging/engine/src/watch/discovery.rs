@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use vela_limiter::{Account, Charge, Kind, Owner};
 
-use crate::cost;
+use crate::base::cost;
 use crate::name::{TopicName, base_of};
 
 /// Time that a client has for its next step, from a list to the LOOKUP and from there to the

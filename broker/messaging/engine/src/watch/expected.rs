@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
 
 use super::discovery::{STEP_MS, fingerprint};
-use crate::client::ClientSessionRef;
-use crate::cost;
+use crate::base::client::ClientSessionRef;
+use crate::base::cost;
 use crate::name::TopicName;
 
 /// Memory of one announcement.

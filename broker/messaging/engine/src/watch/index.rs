@@ -9,8 +9,8 @@ use super::changes::TopicChangeQueue;
 use super::discovery::PolledNamespaces;
 use super::expected::ExpectedSubscribers;
 use super::{TopicListWatcher, TopicOrNamespaceWatcherIndex, TopicPattern};
-use crate::client::ClientSessionRef;
-use crate::cost;
+use crate::base::client::ClientSessionRef;
+use crate::base::cost;
 
 /// The topic list watchers of this core.
 #[derive(Default)]

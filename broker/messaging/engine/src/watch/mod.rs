@@ -17,8 +17,8 @@ pub use self::expected::SubscriberAnnouncement;
 pub(crate) use self::index::TopicListWatcherIndex;
 pub use self::tally::TopicSetDigest;
 pub(crate) use self::watchers::TopicListWatcher;
-use super::client::ClientSessionRef;
 pub use super::name::is_system_topic;
+use crate::base::client::ClientSessionRef;
 
 /// Maximum number of topic names that a core returns per page of a listing. The next page is
 /// requested once these are filtered.

@@ -1,6 +1,6 @@
 //! A summary of a set of topic names, by which brokers find out cheaply whether a namespace has changed.
 
-use crate::murmur::murmur3;
+use crate::base::murmur::murmur3;
 
 /// The count and the hash sum of a set of topic names. The value is independent of the names'
 /// order, and of how they are spread over cores and brokers.

@@ -12,10 +12,10 @@ use vela_log::{Feature, LogRecord};
 
 use super::SortedTableJobScheduler;
 use super::decisions::begin;
+use crate::base::time::Now;
 use crate::commit::{CommitLog, EntryIndexScanState};
 use crate::context::EngineContext;
-use crate::settings::Settings;
-use crate::time::Now;
+use crate::context::settings::Settings;
 
 /// When this multiple of `catalog_topics_min` topics has been unloaded, their state is written to a
 /// catalog file without waiting for the periodic check.

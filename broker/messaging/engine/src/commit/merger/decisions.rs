@@ -17,11 +17,11 @@ use vela_log::sorted::{
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalSegment};
 
 use super::{BackgroundStorageJobState, ERRORS_MAX, SortedTableJobScheduler, claimed, is_pressed};
+use crate::base::time::Now;
 use crate::commit::retired::overlaps;
 use crate::commit::survey::{EntryIndexScanState, InMemoryEntryIndexStats, SortedTableBuildPlan};
 use crate::commit::{AfterCommitAction, CommitLog};
 use crate::context::EngineContext;
-use crate::time::Now;
 
 /// While disk space is scarce, only files with less than this percentage of live data are
 /// rewritten, so that the copies fit into the reserved disk space.

@@ -4,8 +4,8 @@ use vela_log::sorted::{SortedTableJobLimits, SortedTableJobReport};
 use vela_log::wal::WalError;
 
 use super::RETRY_MS;
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::time::Now;
 
 /// The state of one background job. A shard runs at most two at a time: one that sorts the log into
 /// a table, and one of any other kind.

@@ -1,9 +1,9 @@
 //! Postpones small background jobs that sort the log into tables. In a cluster, every such job
 //! costs several object store requests regardless of its size.
 
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::time::Now;
 
 /// Maximum time to postpone moving old entries into a sorted table while they amount to less than
 /// one log segment file, in milliseconds.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use vela_limiter::{Charge, Kind, OutOfMemory, Owner};
 
 use super::SessionTopicListWatchers;
+use crate::base::cost;
 use crate::context::EngineContext;
-use crate::cost;
 use crate::message::{CoreId, CpuCoreMessage, TopicListScope};
 use crate::name::shard_of_stored;
 use crate::session::SessionConnection;

@@ -1,7 +1,7 @@
 //! Picks the consumer for an entry that any consumer may receive.
 
 use super::{Consumer, ConsumerSet, ReadyConsumerSortKey};
-use crate::keys::ConsumerKey;
+use crate::base::keys::ConsumerKey;
 
 impl ConsumerSet {
     /// Picks the consumer for the next entry: round robin, `turn_size` entries at a time, within

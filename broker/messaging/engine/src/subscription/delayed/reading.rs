@@ -9,8 +9,8 @@ use super::super::{Subscription, TopicLogView};
 use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
 use super::{DelayedDeliveryConfig, DelayedDeliveryState, bookmark};
-use crate::keys::TopicKey;
-use crate::time::Now;
+use crate::base::keys::TopicKey;
+use crate::base::time::Now;
 
 /// Number of due entries whose data is prefetched together if it is not in memory.
 const READ_AHEAD: usize = 8;

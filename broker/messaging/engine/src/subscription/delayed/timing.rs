@@ -5,9 +5,9 @@ use vela_limiter::{Account, Kind};
 
 use super::queue::LIMIT_BYTES;
 use super::{DelayedDeliveryConfig, DelayedDeliveryTracker, DelayedEntryQueue};
+use crate::base::time::Now;
 use crate::context::EngineContext;
-use crate::settings::Settings;
-use crate::time::Now;
+use crate::context::settings::Settings;
 
 /// Maximum duration of a delivery timer in milliseconds, because the wall clock may be adjusted.
 const RECHECK_MS: u64 = 60_000;

@@ -1,7 +1,7 @@
 //! Blocks a consumer or subscription that has reached its limit of unacknowledged messages.
 
+use crate::base::keys::ConsumerKey;
 use crate::context::EngineContext;
-use crate::keys::ConsumerKey;
 use crate::subscription::dispatcher::EntryDispatchKeys;
 use crate::subscription::held_chunks::acknowledgeable;
 use crate::subscription::{Subscription, losses};

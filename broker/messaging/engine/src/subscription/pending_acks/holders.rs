@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use vela_log::Position;
 
 use super::{PendingAckBitmask, PendingAckEntry, PendingAcks, locate, positions_of};
-use crate::keys::ConsumerKey;
+use crate::base::keys::ConsumerKey;
 
 impl PendingAcks {
     pub(crate) fn holders(&self, at: Position) -> impl Iterator<Item = &PendingAckEntry> {

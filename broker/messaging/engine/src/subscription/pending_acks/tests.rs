@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::keys::SlabKey;
+use crate::base::keys::SlabKey;
 
 fn c(place: u32) -> ConsumerKey {
     ConsumerKey::new(place)

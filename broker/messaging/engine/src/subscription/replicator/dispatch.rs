@@ -14,15 +14,15 @@ use vela_codec::replication::stamp;
 use vela_log::{LogEntryReadResult, Position, given_up};
 
 use super::{Replicator, ReplicatorReadAheadState};
+use crate::base::keys::{ConsumerKey, TopicKey};
+use crate::base::time::Now;
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
 use crate::context::EngineContext;
-use crate::keys::{ConsumerKey, TopicKey};
 use crate::message::DispatchedEntry;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::dispatch::{DispatchOutcome, TURN_ENTRIES, prepare};
 use crate::subscription::permits::Permits;
 use crate::subscription::{Subscription, TopicLogView};
-use crate::time::Now;
 
 /// The marker types that are replicated: those of replicated subscriptions (PIP-33).
 const SUBSCRIPTION_MARKERS: RangeInclusive<i32> = 10..=13;

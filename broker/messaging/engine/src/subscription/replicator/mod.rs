@@ -11,8 +11,8 @@ use vela_log::{CursorAckState, Position, TopicState};
 
 use super::Subscription;
 use crate::admin::replication::{OutboundReplicationStats, ReplicatorState};
-use crate::meter::EventRateMeter;
-use crate::time::Now;
+use crate::base::meter::EventRateMeter;
+use crate::base::time::Now;
 
 /// Maximum length in bytes of the text in a replicator's status report. Longer text is truncated.
 const REPORT_TEXT_MAX: usize = 512;

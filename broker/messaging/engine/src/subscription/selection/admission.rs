@@ -4,10 +4,10 @@ use vela_log::TopicState;
 use vela_selector::JmsMessageFilter;
 
 use super::MessageSelectorState;
-use crate::client::SubType;
-use crate::keys::ConsumerKey;
+use crate::base::client::SubType;
+use crate::base::keys::ConsumerKey;
+use crate::context::settings::Settings;
 use crate::message::OpenConsumer;
-use crate::settings::Settings;
 use crate::subscription::Subscription;
 
 /// Maximum number of distinct message selectors among a subscription's consumers. A consumer with

@@ -13,8 +13,8 @@ use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 use vela_proto::ServerError;
 
 use super::mask::BatchIndexBitSet;
+use crate::base::keys::ConsumerKey;
 use crate::context::{EngineContext, POLL_WORK};
-use crate::keys::ConsumerKey;
 use crate::message::{AckedId, StaticServerError};
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::leftovers::DeferredDropQueue;

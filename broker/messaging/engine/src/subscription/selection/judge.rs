@@ -7,8 +7,8 @@ use vela_codec::headers::Headers;
 use vela_selector::{JmsMessageFilter, SelectorEvalBudget};
 
 use super::mask::BatchIndexBitSet;
-use crate::keys::{FilterKey, KeyedSlab};
-use crate::settings::Settings;
+use crate::base::keys::{FilterKey, KeyedSlab};
+use crate::context::settings::Settings;
 use crate::subscription::ack::MAX_WORDS;
 
 /// Number of selector evaluation steps that count as much work as dispatching one entry.

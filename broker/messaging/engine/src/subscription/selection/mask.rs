@@ -2,7 +2,7 @@
 
 use vela_log::Position;
 
-use crate::murmur::murmur3;
+use crate::base::murmur::murmur3;
 
 #[derive(Clone, Default, Debug)]
 pub(super) struct BatchIndexBitSet {

@@ -41,8 +41,8 @@ use super::leftovers::DeferredDropQueue;
 use super::memory::POSITION_BYTES;
 use crate::admin::MessageFilterCounts;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
+use crate::base::keys::{ConsumerKey, FilterKey};
 use crate::context::EngineContext;
-use crate::keys::{ConsumerKey, FilterKey};
 use crate::message::AckedId;
 
 /// If a subscription that is paused for lack of memory has at least this many unacknowledged

@@ -8,8 +8,8 @@
 
 use vela_log::{Position, TopicState};
 
-use crate::client::SubType;
-use crate::keys::ConsumerKey;
+use crate::base::client::SubType;
+use crate::base::keys::ConsumerKey;
 use crate::subscription::Subscription;
 
 pub(crate) fn may_need(sub: &Subscription, consumer: ConsumerKey) -> bool {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use vela_log::Position;
 
 use super::entries::PagedPositionSet;
-use crate::keys::FilterKey;
+use crate::base::keys::FilterKey;
 use crate::subscription::leftovers::DeferredDropQueue;
 
 /// A range of queued entries that are still to be evaluated: exclusive start, inclusive end.

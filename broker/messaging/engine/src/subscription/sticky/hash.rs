@@ -19,7 +19,7 @@ pub(crate) fn range_slot(hash: u32) -> HashSlot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::murmur::murmur3;
+    use crate::base::murmur::murmur3;
 
     /// The expected slots were observed in Pulsar's statistics for these keys.
     #[test]

@@ -6,7 +6,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
 use vela_codec::hot::MetadataView;
 
-use crate::murmur::murmur3;
+use crate::base::murmur::murmur3;
 
 /// The fallback key for an entry whose key cannot be decoded.
 const NO_KEY: &[u8] = b"NONE_KEY";

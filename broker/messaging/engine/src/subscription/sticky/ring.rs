@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::hash::ring_slot;
 use super::{ConsumerIndex, HashSlot, HashSlotRange, LAST_SLOT};
-use crate::murmur::murmur3;
+use crate::base::murmur::murmur3;
 
 /// A point on the hash ring. If several points share a slot, the consumer that joined first wins.
 type HashRingPoint = (HashSlot, u64, ConsumerIndex);

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::keys::DrainingHashStats;
 use super::*;
-use crate::murmur::murmur3;
+use crate::base::murmur::murmur3;
 use crate::subscription::chunks::Chunk;
 use vela_log::Position;
 

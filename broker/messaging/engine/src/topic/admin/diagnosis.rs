@@ -6,20 +6,20 @@ use vela_config::QuotaPolicy;
 use vela_limiter::TokenBucket;
 use vela_log::idle::IdleTopic;
 
+use crate::access::authorization::Operation;
 use crate::admin::BacklogQuotaKind;
 use crate::admin::diagnosis::{
     DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitConfigLevel, LimitUnit, LimitUsage,
     ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, UnclaimedLedgers, WaitDiagnosis,
     WaitReason, WaitSeverity, WorkQueueProblemKind, without_segment,
 };
-use crate::authorization::Operation;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::limits::{PerCoreLimiters, nanos};
 use crate::message::ProducerOrConsumerRef;
 use crate::name::TopicName;
 use crate::subscription::Subscription;
-use crate::time::Now;
 use crate::topic::lifetime::quota;
 use crate::topic::produce::Producer;
 use crate::topic::replication::target;

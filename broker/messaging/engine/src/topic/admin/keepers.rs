@@ -9,12 +9,12 @@ use crate::admin::diagnosis::{
     DeletionBlockedReason, DiagnosisSubject, UnclaimedLedgers, WaitDiagnosis, WaitReason,
     WaitSeverity, WorkQueueProblemKind,
 };
+use crate::base::discards::Discard;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::discards::Discard;
 use crate::name::TopicName;
 use crate::subscription::{Subscription, roles};
-use crate::time::Now;
 use crate::topic::Topic;
 use crate::topic::lifetime::readers;
 use crate::topic::lifetime::retention::{self, WORTH_FREEING};

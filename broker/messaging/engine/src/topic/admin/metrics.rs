@@ -9,12 +9,12 @@ use crate::admin::{
     MetricValues, ProducerConsumerMetrics, ReplicatorStats, SubscriptionMetrics, TopicMetrics,
     TrafficTotals,
 };
+use crate::base::keys::{SubscriptionKey, TopicKey};
+use crate::base::time::Now;
 use crate::commit::CommitLog;
-use crate::keys::{SubscriptionKey, TopicKey};
 use crate::subscription::consumers::Consumer;
 use crate::subscription::waiting::UndeliveredEntryCounts;
 use crate::subscription::{Subscription, roles};
-use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
 use crate::topic::lifetime::quota;
 use crate::topic::reads::publish_time;

@@ -4,9 +4,9 @@
 use vela_log::Position;
 
 use crate::admin::{AdminResponder, AdminResponse, SubscriptionRequest, TopicRequest};
+use crate::base::cost;
+use crate::base::keys::SubscriptionKey;
 use crate::commit::BROKEN;
-use crate::cost;
-use crate::keys::SubscriptionKey;
 use crate::subscription::selection::admission;
 use crate::subscription::{Subscription, cumulative, roles};
 use crate::topic::footprint::MemoryUsageByKind;

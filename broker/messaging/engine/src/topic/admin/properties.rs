@@ -6,8 +6,8 @@ use vela_log::TopicState;
 use vela_log::attributes::TopicAttribute;
 
 use crate::admin::{AdminResponder, AdminResponse};
+use crate::base::cost;
 use crate::commit::CommitLog;
-use crate::cost;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext};
 

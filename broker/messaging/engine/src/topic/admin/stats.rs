@@ -8,12 +8,12 @@ use crate::admin::{
     AdminResponse, ConsumerStats, CursorStats, InternalStats, LedgerStats, ProducerStats,
     SubscriptionStats, TopicStats,
 };
+use crate::base::time::Now;
 use crate::message::AccessMode;
 use crate::subscription::consumers::Consumer;
 use crate::subscription::sticky::HashSlotAssignmentMode;
 use crate::subscription::waiting::UndeliveredEntryCounts;
 use crate::subscription::{Subscription, roles};
-use crate::time::Now;
 use crate::topic::lifetime::backlog_size::backlog_size;
 use crate::topic::lifetime::offload;
 use crate::topic::lifetime::quota;

@@ -5,7 +5,7 @@ use vela_log::{LogEntryReadResult, Position};
 use super::preconditions::{busy, replay_refusal};
 use super::{read, read_entry};
 use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget, SubscriptionRequest};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::subscription::content::stored_messages;
 use crate::subscription::{Subscription, roles};
 use crate::topic::consume::cursor::{self, ConsumerDisconnectReason};

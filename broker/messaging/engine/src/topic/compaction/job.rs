@@ -6,14 +6,14 @@ use vela_log::Position;
 
 use super::TopicCompactionState;
 use crate::admin::{AdminResponse, CompactionStatus};
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::compaction::{
     CompactedView, CompactionContext, CompactionPauseReason, CompactionRunState, SUBSCRIPTION,
     delete_companion,
 };
 use crate::context::EngineContext;
-use crate::lapses::DroppedGuaranteeReason;
-use crate::time::Now;
 use crate::topic::consume::cursor;
 use crate::topic::{Topic, TopicContext};
 

@@ -12,13 +12,13 @@ pub(crate) use self::job::{cancel, refusal, start};
 use super::lifetime::backlog_size::backlog_size;
 use super::{Topic, TopicContext};
 use crate::admin::{CompactionStats, CompactionStatus};
+use crate::base::keys::SubscriptionKey;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::compaction::{
     CompactedView, CompactionMeters, SUBSCRIPTION, delete_companion, is_companion,
 };
-use crate::keys::SubscriptionKey;
 use crate::subscription::roles;
-use crate::time::Now;
 
 /// The compaction state of a topic that has a compacted view or was asked to build one.
 #[derive(Default)]

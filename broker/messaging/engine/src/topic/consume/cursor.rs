@@ -5,9 +5,9 @@ use vela_log::attributes::TopicAttribute;
 use vela_proto::ServerError;
 
 use crate::admin::CursorResetTarget;
-use crate::discards::Discard;
-use crate::error_code;
-use crate::keys::{ConsumerKey, SubscriptionKey};
+use crate::base::discards::Discard;
+use crate::base::error_code;
+use crate::base::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::SeekTarget;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::selection::ordered_ids;

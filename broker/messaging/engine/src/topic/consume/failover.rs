@@ -4,10 +4,10 @@
 //! `activeConsumerFailoverDelayTimeMillis` later, from the mark-delete position on, and every consumer is then sent
 //! ACTIVE_CONSUMER_CHANGE. A change during that delay shares its deadline. The first consumer waits as well.
 
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
+use crate::base::timers::TopicTimerAction;
 use crate::message::{ProducerConsumerEvent, ProducerOrConsumerRef};
 use crate::subscription::single::ConsumerElectionResult;
-use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
 /// Elects the active consumer, after one has joined (`newcomer`) or left.

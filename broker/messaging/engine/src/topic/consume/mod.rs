@@ -19,11 +19,12 @@ use super::footprint::MemoryUsageByKind;
 use super::produce::terminate;
 use super::replication::{is_foreign, reading};
 use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscriptions, segment};
+use crate::base::discards::Discard;
+use crate::base::error_code;
+use crate::base::keys::{ConsumerKey, SubscriptionKey};
+use crate::base::timers::TopicTimerAction;
 use crate::commit::attributes;
 use crate::context::EngineContext;
-use crate::discards::Discard;
-use crate::error_code;
-use crate::keys::{ConsumerKey, SubscriptionKey};
 use crate::message::{
     OpenConsumer, ProducerConsumerEvent, ProducerOrConsumerRef, SchemaCheckState, SubType,
 };
@@ -33,7 +34,6 @@ use crate::subscription::dispatcher::Dispatcher;
 use crate::subscription::joining::ConsumerAdmissionResult;
 use crate::subscription::selection::admission::SubscriptionAndConsumerFilters;
 use crate::subscription::{ORPHAN_MS, Subscription, reservations, roles};
-use crate::timers::TopicTimerAction;
 
 /// The dispatcher that a subscription gets if this is its first consumer.
 pub(crate) fn new_dispatcher(

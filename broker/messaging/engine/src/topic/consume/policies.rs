@@ -6,8 +6,8 @@ use super::super::clients::{TopicAttachError, host};
 use super::super::footprint::MemoryUsageByKind;
 use super::super::{Topic, TopicContext, segment};
 use super::is_reached;
-use crate::cost;
-use crate::error_code;
+use crate::base::cost;
+use crate::base::error_code;
 use crate::message::{OpenConsumer, SubType};
 use crate::subscription::roles;
 

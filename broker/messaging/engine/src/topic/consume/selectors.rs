@@ -6,10 +6,10 @@ use vela_log::attributes::SubscriptionAttribute;
 use vela_proto::ServerError;
 use vela_selector::JmsMessageFilter;
 
+use crate::base::cost;
+use crate::base::discards::Discard;
+use crate::base::keys::SubscriptionKey;
 use crate::commit::attributes;
-use crate::cost;
-use crate::discards::Discard;
-use crate::keys::SubscriptionKey;
 use crate::layout::scalable::MANAGED;
 use crate::message::OpenConsumer;
 use crate::subscription::consumers::Consumer;

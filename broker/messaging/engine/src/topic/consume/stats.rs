@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use vela_proto::{self as proto, BaseCommand, base_command::Type};
 
-use crate::keys::ConsumerKey;
-use crate::reply;
+use crate::base::keys::ConsumerKey;
 use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::{Topic, TopicContext};
+use crate::wire::reply;
 
 /// Responds with the statistics of the requesting consumer.
 pub(crate) fn answer(

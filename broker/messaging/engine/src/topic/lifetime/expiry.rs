@@ -2,8 +2,8 @@
 //! It is set by `ttlDurationDefaultInSeconds`, a namespace's `message_ttl_in_seconds` or a topic's `messageTTLInSeconds`.
 
 use super::quota::slowest_subscription;
-use crate::discards::Discard;
-use crate::timers::{PeriodicCheckKind, ShardTimerAction};
+use crate::base::discards::Discard;
+use crate::base::timers::{PeriodicCheckKind, ShardTimerAction};
 use crate::topic::consume::cursor;
 use crate::topic::reads::{self, BacklogAgeSearchState, PendingReadRequest, PendingReadStatus};
 use crate::topic::{Topic, TopicContext};

@@ -15,12 +15,12 @@
 //! whatever their backlog. Their time counts from when the last consumer left, or from their creation.
 
 use super::{PeriodicTopicCheckOutcome, retention, unclaimed};
+use crate::base::discards::Discard;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::discards::Discard;
 use crate::name::{TopicDomain, TopicName};
 use crate::subscription::{Subscription, roles};
-use crate::time::Now;
 use crate::topic::admin::properties;
 use crate::topic::reads::PendingReadRequest;
 use crate::topic::replication::cursors;

@@ -11,9 +11,9 @@ pub(crate) mod retention;
 pub(crate) mod unclaimed;
 
 use super::{Topic, TopicContext, compaction};
+use crate::base::timers::PeriodicCheckKind;
 use crate::context::EngineContext;
 use crate::limits::PerCoreLimiters;
-use crate::timers::PeriodicCheckKind;
 
 /// Maximum number of concurrent searches for old entries per core, for each of TTL and backlog
 /// quota. These searches read from disk.

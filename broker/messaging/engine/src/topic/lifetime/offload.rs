@@ -5,10 +5,10 @@ use vela_config::OffloadPolicy;
 use vela_log::{LedgerInfo, Position};
 
 use crate::admin::{AdminResponse, OffloadStatus};
+use crate::base::time::Now;
 use crate::commit::{CommitLog, ShardOffloadState};
 use crate::context::EngineContext;
 use crate::name::TopicName;
-use crate::time::Now;
 use crate::topic::Topic;
 
 /// Returns the topic's effective offload thresholds.

@@ -12,15 +12,15 @@ use vela_proto::ServerError;
 
 use super::backlog_size::{BacklogPrefixSize, bytes_after, keeping, may_reach, measure_head};
 use crate::admin::{BacklogQuotaKind, BacklogQuotaStats, QuotaExceeded};
+use crate::base::discards::Discard;
+use crate::base::error_code;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::discards::Discard;
-use crate::error_code;
 use crate::limits::RunningJobGuard;
 use crate::message::ReplicatorDedupMode;
 use crate::metadata::BacklogQuotaLimits;
 use crate::subscription::{Subscription, roles};
-use crate::time::Now;
 use crate::topic::clients::TopicAttachError;
 use crate::topic::consume::cursor;
 use crate::topic::produce::access;

@@ -13,10 +13,10 @@ use vela_log::{Position, TopicState};
 
 use super::retention::WORTH_FREEING;
 use super::unclaimed;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::commit::full_disk::PATIENCE_MS;
 use crate::subscription::{ORPHAN_MS, Subscription, roles};
-use crate::time::Now;
 use crate::topic::Topic;
 use crate::watch::discovery::FINDING_MS;
 

@@ -7,12 +7,12 @@
 use vela_log::{LedgerInfo, LogRecord, Position, TopicLedgerList};
 
 use super::{readers, unclaimed};
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::metadata::Retention;
 use crate::name::TopicName;
 use crate::subscription::roles;
-use crate::time::Now;
 use crate::topic::ledgers::roll_policy;
 use crate::topic::replicated_subscriptions::by_origin;
 use crate::topic::{Topic, TopicContext};

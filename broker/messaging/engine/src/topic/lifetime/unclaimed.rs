@@ -13,12 +13,12 @@ use super::readers;
 use super::retention::{self, FIRST_SUBSCRIBER_MS, is_subscribed, last_beyond};
 use crate::admin::BacklogQuotaKind;
 use crate::admin::diagnosis::{UnclaimedLedger, UnclaimedLedgers};
+use crate::base::discards::Discard;
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
-use crate::discards::Discard;
 use crate::metadata::{BacklogQuotaLimits, Retention};
 use crate::name::TopicName;
-use crate::time::Now;
 use crate::topic::{Topic, TopicContext, discards};
 use vela_metadata::policy::AppliedPolicies;
 

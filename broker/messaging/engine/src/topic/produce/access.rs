@@ -10,8 +10,8 @@ use vela_log::attributes::TopicAttribute;
 use vela_proto::ServerError;
 
 use super::closing::{self, ProducerCloseReason};
+use crate::base::error_code;
 use crate::commit::CommitLog;
-use crate::error_code;
 use crate::message::{AccessMode, OpenProducer, ProducerConsumerEvent, ProducerOrConsumerRef};
 use crate::topic::clients::ProducerOrConsumerHandle;
 use crate::topic::{Topic, TopicContext};

@@ -10,8 +10,8 @@ use vela_log::DedupProducerId;
 use vela_log::attributes::ChunkMark;
 use vela_log::attributes::ProducerAttribute::LastChunk;
 
+use crate::base::murmur::murmur3;
 use crate::commit::CommitLog;
-use crate::murmur::murmur3;
 use crate::topic::Topic;
 
 /// Builds the deduplication record for a chunk that is about to be stored.

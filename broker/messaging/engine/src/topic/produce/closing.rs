@@ -2,7 +2,7 @@
 //! not resend stored messages.
 
 use super::{Producer, access};
-use crate::keys::ProducerKey;
+use crate::base::keys::ProducerKey;
 use crate::message::{
     ProducerConsumerEvent, ProducerOrConsumerRef, PublishRequest, SendPayloadKind, SessionMessage,
 };

@@ -24,14 +24,14 @@ use vela_log::{DedupProducerId, LogRecord, Position, ProducerDedupState};
 
 use super::closing::{self, ProducerCloseReason};
 use super::{chunk_mark, heritage, overlap, overtaking, restarts, seen_ids};
+use crate::base::discards::Discard;
+use crate::base::keys::ProducerKey;
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::timers::TopicTimerAction;
 use crate::commit::{CommitLog, attributes};
-use crate::discards::Discard;
-use crate::keys::ProducerKey;
-use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{
     OpenProducer, PublishRequest, SendPayloadKind, SendReceiptContext, StaticServerError,
 };
-use crate::timers::TopicTimerAction;
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::{Topic, TopicContext, discards};
 

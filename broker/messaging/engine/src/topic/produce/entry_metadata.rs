@@ -10,11 +10,11 @@ use vela_codec::entry::{self, Entry};
 use vela_proto::BrokerEntryMetadata;
 
 use super::publish::{AcceptedSendOutcome, TOO_LARGE};
+use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::compaction::CompactedEntry;
 use crate::context::EngineContext;
 use crate::message::StaticServerError;
-use crate::time::Now;
 use crate::topic::Topic;
 use vela_log::DedupProducerId;
 

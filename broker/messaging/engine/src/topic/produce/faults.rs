@@ -3,8 +3,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use crate::base::keys::TopicKey;
 use crate::commit::CommitLog;
-use crate::keys::TopicKey;
 use crate::name::TopicName;
 use crate::topic::Topic;
 use vela_log::{AckedId, Position, ShardLog, ShardLogConfig, TopicState};

@@ -15,10 +15,10 @@ use vela_proto::ServerError;
 
 use super::dedup::{self, DedupDecision};
 use super::replicator;
+use crate::base::cost;
+use crate::base::keys::ProducerKey;
+use crate::base::lapses::DroppedGuaranteeReason;
 use crate::commit::CommitLog;
-use crate::cost;
-use crate::keys::ProducerKey;
-use crate::lapses::DroppedGuaranteeReason;
 use crate::message::{ReplicatorDedupMode, StaticServerError};
 use crate::topic::clients::TopicAttachError;
 use crate::topic::footprint::MemoryUsageByKind;

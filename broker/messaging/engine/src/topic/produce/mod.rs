@@ -30,15 +30,15 @@ use self::closing::ProducerCloseReason;
 use super::clients::{ProducerOrConsumerHandle, TopicAttachError, TopicAttachRequest, host};
 use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
+use crate::base::error_code;
+use crate::base::keys::ProducerKey;
+use crate::base::meter::{EventRateMeter, TrafficMeters};
 use crate::commit::resends::SendHistory;
 use crate::context::EngineContext;
-use crate::error_code;
-use crate::keys::ProducerKey;
 use crate::message::{
     ClientSessionRef, OpenProducer, ProducerConsumerEvent, ProducerOrConsumerRef, SchemaCheckState,
     SendReceiptContext, SessionMessage,
 };
-use crate::meter::{EventRateMeter, TrafficMeters};
 use crate::schema::SchemaId;
 use crate::schema::registry::policy;
 use crate::schema::request::SchemaQuery;

@@ -17,8 +17,8 @@ use vela_proto::{
     CompressionType, Exact, MessageMetadata, ServerError, SingleMessageMetadata, Strings,
 };
 
+use crate::base::error_code;
 use crate::context::EngineContext;
-use crate::error_code;
 use crate::message::StaticServerError;
 
 /// Bytes of an unpacked batch that count as one unit of an event loop iteration's budget for

@@ -11,15 +11,15 @@ use vela_proto::ServerError;
 
 use super::dedup::{self, DUPLICATE, DedupDecision};
 use super::{chunk_mark, closing, entry_metadata, overlap, overtaking, rate, replicator, restarts};
+use crate::base::error_code;
+use crate::base::keys::ProducerKey;
+use crate::base::meter::EntrySizeHistogram;
 use crate::commit::{AfterCommitAction, CommitLog};
-use crate::error_code;
-use crate::keys::ProducerKey;
 use crate::message::{
     ClientSessionRef, ProducerOrConsumerRef, PublishReceipt, PublishRequest, SendPayloadKind,
     SendReceiptContext, SessionMessage, StaticServerError,
 };
 use crate::metadata::MessageAndByteRate;
-use crate::meter::EntrySizeHistogram;
 use crate::subscription::content::stored_messages;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::policies::TopicLimits;

@@ -3,10 +3,10 @@
 
 use vela_limiter::{PublishRate, RateLimiter, Reason};
 
+use crate::base::timers::TopicTimerAction;
 use crate::limits::{self, RELEASES_PER_TICK, nanos};
 use crate::message::ClientSessionRef;
 use crate::metadata::MessageAndByteRate;
-use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
 pub(crate) type TopicRate = RateLimiter<PublishRate, ClientSessionRef>;

@@ -21,10 +21,10 @@ use super::publish::AcceptedSendOutcome;
 use crate::admin::replication::{
     GREETING_WANTED, ReplicationTargetTopicState, SHARES_LINK, SLOWED,
 };
+use crate::base::error_code;
+use crate::base::keys::ProducerKey;
+use crate::base::lapses::DroppedGuaranteeReason;
 use crate::commit::CommitLog;
-use crate::error_code;
-use crate::keys::ProducerKey;
-use crate::lapses::DroppedGuaranteeReason;
 use crate::limits::nanos;
 use crate::message::OpenProducer;
 use crate::message::{

@@ -17,8 +17,8 @@ use vela_log::attributes::{FirstMessages, MessageDigest, ProducerAttribute};
 use vela_proto::CompressionType;
 
 use super::{heritage, overlap, replicator, seen_ids};
+use crate::base::keys::ProducerKey;
 use crate::commit::CommitLog;
-use crate::keys::ProducerKey;
 use crate::message::StaticServerError;
 use crate::topic::Topic;
 

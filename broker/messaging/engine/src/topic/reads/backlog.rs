@@ -4,8 +4,8 @@ use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 use vela_selector::JmsMessageFilter;
 
 use crate::admin::{AdminResponse, BacklogAnalysisResult};
+use crate::base::keys::SubscriptionKey;
 use crate::context::POLL_WORK;
-use crate::keys::SubscriptionKey;
 use crate::subscription::content::{
     DispatchHashKind, EntryContentKind, NonMessageEntryKind, content,
 };

@@ -5,8 +5,8 @@
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 use super::{PendingReadRequest, PendingReadStatus, READS_PER_ROUND};
-use crate::discards::Discard;
-use crate::keys::SubscriptionKey;
+use crate::base::discards::Discard;
+use crate::base::keys::SubscriptionKey;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, discards};

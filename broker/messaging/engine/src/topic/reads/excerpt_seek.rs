@@ -5,7 +5,7 @@
 use vela_log::{LogEntryReadResult, Position};
 
 use super::PendingReadStatus;
-use crate::error_code;
+use crate::base::error_code;
 use crate::message::SeekTarget;
 use crate::topic::clients::ProducerOrConsumerHandle;
 use crate::topic::commands::ConsumerAndRequestId;
@@ -31,7 +31,7 @@ pub(super) fn poll(
     };
     let read = topic.read(cx.commits, at.stored());
     let sub = &mut topic.subs[key];
-    let is_shared = sub.sub_type() == crate::client::SubType::Shared;
+    let is_shared = sub.sub_type() == crate::base::client::SubType::Shared;
     let ack_set = match (read, &mut sub.selection) {
         (LogEntryReadResult::Miss, _) => return PendingReadStatus::Waiting,
         (LogEntryReadResult::Entry(data), Some(it)) => it.widen(

@@ -6,10 +6,10 @@ use vela_log::{LogEntryReadResult, Position, TopicLedgerList};
 
 use super::{CORRUPT, PendingReadStatus, READS_PER_ROUND};
 use crate::admin::AdminResponse;
-use crate::error_code;
-use crate::reply;
+use crate::base::error_code;
 use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::{Topic, TopicContext};
+use crate::wire::reply;
 
 /// The entries at the end of the log that were found to be markers, so that they are not read again.
 #[derive(Copy, Clone, Debug)]

@@ -11,7 +11,7 @@ use vela_log::{
 
 use super::READS_PER_ROUND;
 use crate::admin::{AdminResponse, DelayedEntrySummary, UpcomingDelayedEntry};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::subscription::content::delivery_time;
 use crate::topic::{Topic, TopicContext};
 

@@ -34,9 +34,9 @@ use super::consume::cursor;
 use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
 use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget};
+use crate::base::error_code;
+use crate::base::keys::SubscriptionKey;
 use crate::commit::BROKEN;
-use crate::error_code;
-use crate::keys::SubscriptionKey;
 use crate::limits::RunningJobGuard;
 use crate::message::ProducerConsumerEvent;
 

@@ -10,9 +10,9 @@ use vela_limiter::{Charge, Kind, Owner};
 use vela_log::{CursorAckState, LogEntryReadResult, Position, SequentialReadHint};
 
 use crate::admin::{AdminResponse, MessageIdToSkip};
+use crate::base::discards::Discard;
+use crate::base::keys::SubscriptionKey;
 use crate::commit::CommitLog;
-use crate::discards::Discard;
-use crate::keys::SubscriptionKey;
 use crate::message::AckedId;
 use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::chunks::Chunk;

@@ -10,7 +10,7 @@ use vela_log::attributes::TopicAttribute::Unsettled;
 use super::controller::{ReplicatedSubsController, next_marker};
 use super::marker::ReplicatedSubMarker;
 use super::{export, follow, import, with};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// The id of a special snapshot request (PIP-33) that asks another cluster for the state of all its

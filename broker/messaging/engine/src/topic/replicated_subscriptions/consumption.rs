@@ -4,7 +4,7 @@
 use vela_log::{Position, PositionSet};
 
 use super::{export, with};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
 
 /// The state of a cursor before an acknowledgment or skip, used to find which entries that change

@@ -15,10 +15,10 @@ use super::origins::SourceClusterPositionCache;
 use super::round::{SnapshotExchangeState, SnapshotRequestId};
 use super::snapshots::ReplicatedSubSnapshots;
 use super::store::{self, Key, ReplicatedSubsStore};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
+use crate::base::timers::TopicTimerAction;
 use crate::limits::RunningJobGuard;
 use crate::subscription::roles;
-use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// The persisted topic-level state of replicated subscriptions.

@@ -16,7 +16,7 @@ use super::origins::{SourceClusterPositionCache, last_of_page};
 use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
 use super::start::SourceClusterBacklogStartSearch;
 use super::{interrupted, unconsumed};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
 

@@ -10,7 +10,7 @@ use super::controller::{ReplicatedSubState, ReplicatedSubsController};
 use super::marker::ReplicatedSubUpdate;
 use super::ranges::ReplicatedAckKind;
 use super::store::{self, Key};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum number of tombstones (records of deleted replicated subscriptions) per topic. Beyond

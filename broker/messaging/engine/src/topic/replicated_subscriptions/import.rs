@@ -14,8 +14,8 @@ use super::marker::{ReplicatedSubMarker, ReplicatedSubUpdate};
 use super::origins::{last_of_page, own_source};
 use super::ranges::{ReplicatedAckKind, ReplicatedAcks};
 use super::{export, generations, unconsumed};
+use crate::base::keys::SubscriptionKey;
 use crate::commit::catch_up::STRIDE;
-use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
 /// The progress of applying one acknowledgment marker from another cluster.

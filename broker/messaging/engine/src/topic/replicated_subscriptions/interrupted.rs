@@ -12,8 +12,8 @@ use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
 use super::store::{self, Key};
-use crate::lapses::DroppedGuaranteeReason;
-use crate::murmur::murmur3;
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::murmur::murmur3;
 use crate::subscription::Subscription;
 use crate::subscription::chunks::Chunk;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};

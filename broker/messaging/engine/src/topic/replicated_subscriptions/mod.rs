@@ -41,7 +41,7 @@ use self::marker::ReplicatedSubMarker;
 use super::reads::PendingReadStatus;
 use super::{Topic, TopicContext, replication};
 use crate::admin::AdminResponse;
-use crate::keys::{ProducerKey, SubscriptionKey};
+use crate::base::keys::{ProducerKey, SubscriptionKey};
 use crate::message::ReplicatorDedupMode;
 use crate::subscription::{Subscription, roles};
 

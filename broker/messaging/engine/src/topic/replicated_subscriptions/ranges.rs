@@ -37,7 +37,7 @@ impl SourceClusterLedger {
     /// Creates a source ledger identity that matches entries of any publish time.
     pub(super) fn new(cluster: &[u8], ledger: i64, stamp: u64) -> Self {
         SourceClusterLedger {
-            cluster: crate::murmur::murmur3(cluster),
+            cluster: crate::base::murmur::murmur3(cluster),
             ledger,
             stamp,
             earliest_ms: 0,

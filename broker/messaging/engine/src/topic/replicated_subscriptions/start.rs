@@ -11,7 +11,7 @@ use super::ranges::{
     ReplicatedAckKind, ReplicatedAcks, SourceClusterLedger, SourceLedgerEntryRanges,
 };
 use super::unconsumed;
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::topic::produce::marks;
 use crate::topic::{Topic, TopicContext};
 

@@ -6,8 +6,8 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::attributes::{Attribute, Document, SubscriptionAttribute, TopicAttribute};
 use vela_log::{CursorId, Position, TopicState};
 
+use crate::base::cost;
 use crate::commit::CommitLog;
-use crate::cost;
 use crate::topic::Topic;
 use crate::topic::replication::documents;
 

@@ -8,7 +8,7 @@ use vela_log::{CursorId, Position, TopicState, given_up};
 
 use super::controller::ReplicatedSubState;
 use super::store;
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::subscription::roles;
 use crate::topic::replication::target::is_allowed;
 use crate::topic::{Topic, TopicContext};

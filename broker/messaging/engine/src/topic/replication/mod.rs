@@ -13,10 +13,10 @@ use vela_log::Position;
 use super::Topic;
 use super::consume::cursor;
 use crate::admin::ReplicatorStats;
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
+use crate::base::time::Now;
 use crate::message;
 use crate::subscription::replicator::{self, Replicator};
-use crate::time::Now;
 
 fn replicators(topic: &Topic) -> impl Iterator<Item = (SubscriptionKey, &Replicator)> {
     let keys = topic.replicators.iter();
@@ -101,7 +101,7 @@ pub(super) fn is_foreign(topic: &Topic, at: Position) -> bool {
 pub(super) fn report_foreign(topic: &Topic, cx: &mut super::TopicContext<'_>, subscription: &str) {
     let subject = format_args!("{subscription} of {}", topic.name);
     cx.engine.counters.lapses.report(
-        crate::lapses::DroppedGuaranteeReason::ForeignIds,
+        crate::base::lapses::DroppedGuaranteeReason::ForeignIds,
         subject,
         cx.now,
     );

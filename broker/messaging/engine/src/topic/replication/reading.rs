@@ -13,13 +13,13 @@ use super::{cursors, find};
 use crate::admin::replication::{
     CURSOR_PREFIX, ReplicatorAwaitingCursorRead, ReplicatorStatusReport,
 };
-use crate::discards::Discard;
-use crate::error_code;
-use crate::keys::SubscriptionKey;
+use crate::base::discards::Discard;
+use crate::base::error_code;
+use crate::base::keys::SubscriptionKey;
+use crate::base::timers::TopicTimerAction;
 use crate::message::OpenConsumer;
 use crate::subscription::dispatch::DispatchOutcome;
 use crate::subscription::replicator::dispatch::ReplicatorDispatchContext;
-use crate::timers::TopicTimerAction;
 use crate::topic::clients::TopicAttachError;
 use crate::topic::consume::cursor::ConsumerDisconnectReason;
 use crate::topic::{Topic, TopicContext, discards};

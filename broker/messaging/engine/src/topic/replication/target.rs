@@ -10,7 +10,7 @@ use crate::EngineContext;
 use crate::admin::diagnosis::{ReplicatorWaitReason, WaitDiagnosis, WaitReason, WaitSeverity};
 use crate::admin::replication::ReplicationTargetTopicState;
 use crate::admin::{AdminResponder, AdminResponse};
-use crate::keys::SubscriptionKey;
+use crate::base::keys::SubscriptionKey;
 use crate::subscription::replicator::target::ReplicationTargetState;
 use crate::subscription::{Subscription, roles};
 use crate::topic::produce::closing::{self, ProducerCloseReason};

@@ -10,10 +10,10 @@ use super::shares::{TransactionResourceCost, TransactionResourceUsage, TxnQuotas
 use super::{ask, change, live, report, stored};
 use crate::admin::transactions::{TransactionRequest, TransactionResponse, TxnCoordinatorStats};
 use crate::admin::{AdminResponder, AdminResponse};
+use crate::base::lapses::DroppedGuaranteeReason;
+use crate::base::timers::TopicTimerAction;
 use crate::commit::{AfterCommitResponse, BROKEN};
-use crate::lapses::DroppedGuaranteeReason;
 use crate::name::TopicName;
-use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
 /// Maximum transaction timeout in milliseconds. An open transaction blocks the consumers of its

@@ -9,17 +9,17 @@ use vela_log::{CursorId, Feature};
 use vela_proto::ServerError;
 
 use super::{ask, change, live, payer, recharge, report, revocation, shares, stored};
+use crate::access::authorization::shares::allows_role;
 use crate::admin::AdminResponse;
 use crate::admin::transactions::{
     TopicOpenTxnInfo, TopicTransactionStats, TransactionRequest, TransactionResponse,
     coordinator_topic,
 };
-use crate::authorization::shares::allows_role;
-use crate::keys::{ConsumerKey, SubscriptionKey};
+use crate::base::keys::{ConsumerKey, SubscriptionKey};
+use crate::base::timers::TopicTimerAction;
 use crate::message::{StaticServerError, TransactionalAck};
 use crate::subscription::selection::excerpts::FilteredBatchAckMapper;
 use crate::subscription::{reservations, roles};
-use crate::timers::TopicTimerAction;
 use crate::topic::ledgers::NOT_INDEXED;
 use crate::topic::produce::terminate;
 use crate::topic::replicated_subscriptions::CursorAckSnapshot;

@@ -13,10 +13,10 @@ use crate::admin::transactions::{
     ActiveTransaction, DURATIONS_MS, EntryTransactionState, TopicTransactionCounts,
     TransactionCounts, TransactionResponse, TxnCoordinatorMetrics,
 };
-use crate::keys::SubscriptionKey;
-use crate::meter::WindowedHistogram;
+use crate::base::keys::SubscriptionKey;
+use crate::base::meter::WindowedHistogram;
+use crate::base::time::Now;
 use crate::subscription::Subscription;
-use crate::time::Now;
 use crate::topic::Topic;
 
 /// Duration in milliseconds after which an open transaction is reported as having stopped its

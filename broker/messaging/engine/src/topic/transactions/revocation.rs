@@ -9,12 +9,12 @@ use vela_log::transactions::{TxnDecision, TxnId};
 
 use super::participant::{is_open, part};
 use super::{ask, live};
+use crate::access::authorization::{Operation, ProtectedResource};
 use crate::admin::transactions::{TransactionRequest, coordinator_topic};
-use crate::authorization::{Operation, ProtectedResource};
-use crate::keys::SubscriptionKey;
-use crate::principal::Principal;
+use crate::base::keys::SubscriptionKey;
+use crate::base::principal::Principal;
+use crate::base::timers::TopicTimerAction;
 use crate::subscription::roles;
-use crate::timers::TopicTimerAction;
 use crate::topic::{Topic, TopicContext};
 
 /// Interval at which the request to abort is repeated while the transaction is open, in

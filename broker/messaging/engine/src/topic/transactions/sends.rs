@@ -13,8 +13,8 @@ use vela_log::transactions::TxnId;
 
 use super::participant::{FOREIGN, NOT_OPEN, admit_range, is_foreign, is_open, part};
 use super::revocation;
-use crate::error_code::BATCH_IN_TRANSACTION;
-use crate::keys::ProducerKey;
+use crate::base::error_code::BATCH_IN_TRANSACTION;
+use crate::base::keys::ProducerKey;
 use crate::message::{SendTransactionInfo, StaticServerError};
 use crate::topic::{Topic, TopicContext};
 
