@@ -23,6 +23,8 @@ const SENDS_MIN: usize = 4;
 const ABSENT_AGES: u8 = 10;
 /// Approximate memory of an empty list in bytes, with its places in the indexes.
 const LIST_BYTES: usize = 160;
+/// The calls of [`RecentSends::age`] after which an absent producer makes way for connected ones.
+const SPARED_AGES: u8 = 2;
 const SEND_BYTES: usize = size_of::<Send>();
 /// The budget in bytes until the owner sets one.
 const DEFAULT_BUDGET: usize = 1 << 20;
@@ -83,8 +85,9 @@ pub struct SendListKey(u32);
 /// The recent entries of all producers of a shard.
 ///
 /// Each connected producer has room for [`SENDS_MIN`] entries, and everything else shares the budget.
-/// Any list may grow into the first half of it, and only lists below the average into the second.
-/// Absent producers are forgotten, longest absent first, while more than three quarters are in use.
+/// Any list may grow while half of it is free, and a list below the average while a quarter is. That
+/// quarter is for producers that leave. Absent producers are forgotten longest absent first: when the
+/// budget is exceeded, or if they have been away for a while and a list needs room.
 #[derive(Clone, Debug)]
 pub struct RecentSends {
     lists: Vec<SendList>,
@@ -129,7 +132,7 @@ impl RecentSends {
     /// Changes the budget. The lists of connected producers adapt as they are used or aged.
     pub fn set_budget(&mut self, bytes: usize) {
         self.budget = bytes;
-        self.evict();
+        self.evict(self.budget, 0);
     }
 
     /// Returns the approximate memory in bytes.
@@ -166,7 +169,7 @@ impl RecentSends {
         }
         self.absent.insert(departure, key);
         self.departures += 1;
-        self.evict();
+        self.evict(self.budget, 0);
     }
 
     /// Calls [`Self::leave`] for all connected producers.
@@ -194,6 +197,18 @@ impl RecentSends {
         }
     }
 
+    /// Forgets the absent producers of a deleted topic.
+    pub fn forget_topic(&mut self, topic: TopicId) {
+        let keys = self
+            .keys
+            .range((topic, 0)..=(topic, u64::MAX))
+            .map(|it| *it.1);
+        let is_absent = |key: &SendListKey| self.list(*key).is_some_and(|it| it.absence.is_some());
+        for key in Vec::from_iter(keys.filter(is_absent)) {
+            self.close(key);
+        }
+    }
+
     /// Remembers a stored entry. Returns whether [`Self::bytes`] may have changed.
     #[inline]
     pub fn push(&mut self, key: SendListKey, digest: FrameDigest, at: Position) -> bool {
@@ -212,11 +227,16 @@ impl RecentSends {
 
     #[cold]
     fn push_to_full(&mut self, key: SendListKey, send: Send) {
+        self.evict(self.budget / 8 * 5, SPARED_AGES);
         let (used, budget) = (self.used(), self.budget);
-        let share = budget / self.keys.len().max(1) / SEND_BYTES;
+        let share = budget / 4 * 3 / self.keys.len().max(1) / SEND_BYTES;
         self.change(key, |list| {
             let (len, sends) = (list.sends.len(), &mut list.sends);
-            let room = if 2 * len <= share { budget } else { budget / 2 };
+            let room = if 2 * len <= share {
+                budget / 4 * 3
+            } else {
+                budget / 2
+            };
             if len < SENDS_MIN || (len < SENDS_MAX && used + len * SEND_BYTES <= room) {
                 sends.reserve_exact(len.max(SENDS_MIN - len.min(SENDS_MIN)).min(SENDS_MAX - len));
             } else if used > budget / 2 && len > share.max(2 * SENDS_MIN) {
@@ -227,19 +247,29 @@ impl RecentSends {
             }
             sends.push_back(send);
         });
-        self.evict();
     }
 
     /// Returns the position of the first entry after `after` that has one of these digests.
+    ///
+    /// A producer that repeats a sequence id may build equal frames for different messages. So an
+    /// entry that shares its id with a neighbour is not found, unless it is a chunk.
     pub fn find(
         &self,
         key: SendListKey,
         after: Position,
         digests: [FrameDigest; 2],
+        is_chunk: bool,
     ) -> Option<Position> {
         let sends = &self.list(key)?.sends;
-        let mut later = sends.range(sends.partition_point(|it| it.at <= after)..);
-        Some(later.find(|it| digests.contains(&it.digest))?.at)
+        let start = sends.partition_point(|it| it.at <= after);
+        let mut later = (start..).zip(sends.range(start..));
+        let (index, send) = later.find(|(_, it)| digests.contains(&it.digest))?;
+        let shares_id = |index| {
+            sends
+                .get(index)
+                .is_some_and(|it| it.digest.id == send.digest.id)
+        };
+        (is_chunk || !(shares_id(index.wrapping_sub(1)) || shares_id(index + 1))).then_some(send.at)
     }
 
     /// Forgets the entries that connected producers had stored before the previous call, and the
@@ -287,6 +317,7 @@ impl RecentSends {
         if let Some((departure, _)) = self.list_mut(key).and_then(|it| it.absence.take()) {
             self.absent.remove(&departure);
         }
+        self.evict(self.budget / 8 * 5, 0);
         for send in sends {
             self.push(key, send.digest, send.at);
         }
@@ -373,9 +404,11 @@ impl RecentSends {
         (self.bytes()).saturating_sub(connected * (LIST_BYTES + SENDS_MIN * SEND_BYTES))
     }
 
-    fn evict(&mut self) {
-        while self.used() > self.budget / 4 * 3
+    /// Forgets absent producers that have been aged `min_ages` times, until `limit` bytes are in use.
+    fn evict(&mut self, limit: usize, min_ages: u8) {
+        while self.used() > limit
             && let Some(&key) = self.absent.values().next()
+            && (self.list(key).and_then(|it| it.absence)).is_some_and(|it| it.1 >= min_ages)
         {
             self.close(key);
         }

@@ -10,8 +10,8 @@ use crate::recent_sends::RecentSends;
 use crate::stored::ScannedWalBlocks;
 use crate::wal::{WalError, WalRecoveryData};
 
-/// The least and the most memory in bytes for a shard's [`RecentSends`] during recovery. Between
-/// them, it gets as much as the decoded topics.
+/// During recovery, a shard's [`RecentSends`] get twice the memory of its decoded topics, after that
+/// is brought into this range of bytes. They keep less than two thirds of it.
 const SENDS_BYTES: (usize, usize) = (16 << 10, 16 << 20);
 
 /// An error that prevents recovering a shard's state. The broker must not open the shard.
@@ -71,7 +71,7 @@ pub fn recover_packing(
 ) -> Result<(ShardState, u64), ShardRecoveryError> {
     let empty = ShardState {
         idle: IdleTopics::for_start(packing),
-        sends: RecentSends::new(packing.keep.clamp(SENDS_BYTES.0, SENDS_BYTES.1)),
+        sends: RecentSends::new(2 * packing.keep.clamp(SENDS_BYTES.0, SENDS_BYTES.1)),
         ..ShardState::default()
     };
     let (mut last_seq, mut state) = match checkpoint {
@@ -127,6 +127,8 @@ fn note_send(state: &mut ShardState, record: &LogRecord<'_>) {
     {
         let at = Position::new(ledger, entry);
         state.sends.replay(record.topic(), at, record.payload());
+    } else if let LogRecord::TopicDeleted { topic } = *record {
+        state.sends.forget_topic(topic);
     }
 }
 

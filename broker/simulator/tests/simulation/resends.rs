@@ -135,7 +135,7 @@ fn each_message_is_stored_once_whatever_happens_before_its_receipt() {
             match rng.below(8) {
                 0 => disturb(&mut world, &mut rng, &topic, &mut producers),
                 1 => producer.read_receipts(&mut world),
-                2 => producer.next_id = 0,
+                2 if producer.next_id > 1 => producer.next_id = 0,
                 _ => (0..rng.below(20)).for_each(|_| producer.send(&mut world)),
             }
         }
@@ -162,13 +162,16 @@ fn each_message_is_stored_once_whatever_happens_before_its_receipt() {
 fn only_an_equal_frame_at_the_start_of_a_connection_is_a_resend() {
     for format in [Format::OLDEST_KEPT, Format::NEWEST] {
         let (mut world, topic) = world(false, format);
-        let same = (0, 1, "a");
+        let (a, b) = ((0, 1, "a"), (1, 1, "b"));
         for (frames, total) in [
-            (vec![same, same], 2),
-            (vec![same, same], 2),
-            (vec![(0, 2, "a"), same], 4),
-            (vec![(0, 1, "b")], 5),
-            (vec![(1, 1, "a")], 6),
+            (vec![a, b], 2),
+            (vec![a, b], 2),
+            (vec![(0, 2, "a"), b], 4),
+            (vec![(0, 1, "c")], 5),
+            (vec![(2, 1, "a")], 6),
+            // Equal frames that have followed each other are different messages.
+            (vec![(7, 1, "tick"); 2], 8),
+            (vec![(7, 1, "tick"); 2], 10),
         ] {
             let mut client = connect(&mut world, &topic, "p");
             for (id, time, text) in frames {

@@ -12,7 +12,7 @@ fn push(sends: &mut RecentSends, key: SendListKey, numbers: std::ops::Range<i64>
 }
 
 fn knows(sends: &RecentSends, key: SendListKey, n: i64) -> bool {
-    sends.find(key, Position::EARLIEST, [digest(n); 2]) == Some(Position::new(1, n))
+    sends.find(key, Position::EARLIEST, [digest(n); 2], false) == Some(Position::new(1, n))
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn a_returning_producer_finds_its_own_entries_in_order() {
     let key = sends.open(0, "a").unwrap();
     assert!((7000..10_000).all(|n| knows(&sends, key, n)) && !knows(&sends, key, 5000));
     assert_eq!(
-        sends.find(key, Position::new(1, 9000), [digest(9000); 2]),
+        sends.find(key, Position::new(1, 9000), [digest(9000); 2], false),
         None
     );
 }
@@ -58,8 +58,23 @@ fn a_newcomer_gets_its_share_beside_producers_that_took_everything() {
     let early = Vec::from_iter((0..31).map(|n| sends.open(n, "early").unwrap()));
     (early.iter()).for_each(|key| push(&mut sends, *key, 0..10_000));
     let late = sends.open(0, "late").unwrap();
-    push(&mut sends, late, 0..10_000);
-    assert!(knows(&sends, late, 10_000 - 700));
+    for from in (10_000..30_000).step_by(1000) {
+        (early.iter().chain([&late])).for_each(|key| push(&mut sends, *key, from..from + 1000));
+    }
+    assert!(knows(&sends, late, 30_000 - 350));
+}
+
+#[test]
+fn producers_that_leave_a_busy_shard_are_remembered() {
+    let mut sends = RecentSends::new(1 << 20);
+    let keys = Vec::from_iter((0..140).map(|n| sends.open(n, "p").unwrap()));
+    (keys.iter()).for_each(|key| push(&mut sends, *key, 0..2250));
+    (keys.iter().take(100)).for_each(|key| sends.leave(*key));
+    (keys.iter().skip(100)).for_each(|key| push(&mut sends, *key, 2250..4500));
+    for topic in 0..100 {
+        let key = sends.open(topic, "p").unwrap();
+        assert!(knows(&sends, key, 2249), "{topic}");
+    }
 }
 
 proptest! {
@@ -85,7 +100,7 @@ proptest! {
             }
             let capacity: usize = sends.lists.iter().map(|it| it.sends.capacity()).sum();
             prop_assert_eq!(capacity, sends.capacity);
-            prop_assert!(sends.used() <= budget + connected.len() * SENDS_MIN * SEND_BYTES);
+            prop_assert!(sends.used() <= budget + 12 * 2 * SENDS_MIN * SEND_BYTES);
         }
         let (mut bytes, mut restored) = (Vec::new(), RecentSends::new(4 << 20));
         sends.encode(&mut bytes);

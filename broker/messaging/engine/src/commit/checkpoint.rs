@@ -249,6 +249,7 @@ impl Checkpoint {
     pub(super) fn add_sends(&mut self, sends: &RecentSends) {
         if let CheckpointStage::Encoding(encoding) = &mut self.stage {
             encoding.encoder.add_sends(sends);
+            self.charge.set(self.charge.bytes() + sends.bytes() as u64);
         }
     }
 

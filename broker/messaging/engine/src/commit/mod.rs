@@ -48,6 +48,7 @@ use crate::base::time::Now;
 use crate::base::timers::ShardTimerQueue;
 use crate::context::idle_totals::ShardIdleTopicStats;
 use crate::context::runs::ReusableVecPool;
+use crate::context::settings::Settings;
 use vela_base::invariant::{broken, invariant, subtract};
 use vela_log::transactions::{TxnId, TxnStateChange};
 use vela_log::wal::{DiskSpaceState, OffloadCandidates, WalError};
@@ -281,6 +282,9 @@ impl CommitLog {
         | LogRecord::CursorReset { topic, to, .. } = record
         {
             self.purge.revoke(*topic, *to);
+        }
+        if let LogRecord::TopicDeleted { topic } = record {
+            self.resends.forget_topic(*topic);
         }
         match self.log.append(record) {
             Ok(appended) => self.last_seq = appended.seq,
@@ -551,8 +555,14 @@ impl CommitLog {
     }
 
     /// Sets the timer that makes the shard forget old entries of producers.
-    pub(crate) fn plan_aging(&mut self, timers: &mut ShardTimerQueue, now: Now) {
-        self.resends.plan_aging(timers, self.last_seq, now.ms);
+    pub(crate) fn plan_aging(
+        &mut self,
+        timers: &mut ShardTimerQueue,
+        settings: &Settings,
+        now: Now,
+    ) {
+        self.resends
+            .plan_aging(timers, self.last_seq, settings, now.ms);
     }
 
     /// Takes the checkpoint that is ready to be written, with the last block that it covers, once that block is committed.

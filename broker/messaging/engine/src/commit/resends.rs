@@ -10,10 +10,11 @@ use vela_log::recent_sends::{FrameDigest, RecentSends, SendListKey};
 use vela_log::{Position, TopicId};
 
 use crate::base::timers::{ShardTimerAction, ShardTimerQueue};
+use crate::context::settings::Settings;
 
-/// The interval in milliseconds at which old entries are forgotten. Keep-alive finds a dead
-/// connection within that time.
-const AGE_MS: u64 = 60_000;
+/// Old entries are forgotten at intervals of three keep-alive periods, in which a dead connection is
+/// found, or of this many milliseconds if that is longer.
+const AGE_MIN_MS: u64 = 60_000;
 /// All shards together use the broker's working memory divided by this number, up to
 /// [`BUDGET_MAX`] bytes.
 const BUDGET_PARTS: u64 = 32;
@@ -101,8 +102,11 @@ impl Resends {
             sequence_id,
             metadata.map_or(sequence_id, |it| it.sequence_id),
         ];
+        let is_chunk = metadata.is_some_and(|it| it.num_chunks > Some(1));
         let digests = ids.map(|id| FrameDigest::new(id, entry));
-        history.resent = self.sends.find(history.list, history.resent?, digests);
+        history.resent = self
+            .sends
+            .find(history.list, history.resent?, digests, is_chunk);
         history.resent
     }
 
@@ -113,16 +117,24 @@ impl Resends {
         }
     }
 
+    pub(crate) fn forget_topic(&mut self, topic: TopicId) {
+        self.sends.forget_topic(topic);
+        self.recharge();
+    }
+
     /// Sets the timer, if anything is remembered. `last_block` holds the newest record.
     pub(crate) fn plan_aging(
         &mut self,
         timers: &mut ShardTimerQueue,
         last_block: u64,
+        settings: &Settings,
         now_ms: u64,
     ) {
         if self.timer.is_none() && !self.sends.is_empty() {
+            let interval_ms =
+                AGE_MIN_MS.max(3000 * u64::from(settings.keep_alive_interval_seconds));
             self.timer = Some(last_block);
-            timers.set(now_ms + AGE_MS, ShardTimerAction::AgeSends);
+            timers.set(now_ms + interval_ms, ShardTimerAction::AgeSends);
         }
     }
 

@@ -133,7 +133,8 @@ impl Shard {
         cx.common.namespaces.count(cx.engine, names, true);
         self.commits.charge_to(&cx.engine.account);
         (self.commits.resends).charge_to(&cx.engine.account, cx.engine.routing.shards());
-        self.commits.plan_aging(&mut self.timers, cx.now);
+        self.commits
+            .plan_aging(&mut self.timers, &cx.engine.settings, cx.now);
         let totals = &mut self.commits.idle_totals;
         (cx.common.namespaces).count_tallies(cx.engine, totals.tallies(), true);
         totals.charge_to(&cx.engine.account);

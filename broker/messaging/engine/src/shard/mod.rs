@@ -276,7 +276,8 @@ impl Shard {
                 ShardTimerAction::Definitions => definitions::retry(self, cx),
                 ShardTimerAction::AgeSends => {
                     self.commits.resends.age(self.commits.log.committed());
-                    self.commits.plan_aging(&mut self.timers, cx.now);
+                    self.commits
+                        .plan_aging(&mut self.timers, &cx.engine.settings, cx.now);
                 }
                 ShardTimerAction::Recheck => {
                     self.damage.recheck(&mut self.commits);

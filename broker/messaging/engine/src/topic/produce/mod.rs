@@ -447,7 +447,8 @@ impl Topic {
         let history = (self.is_persistent() && open.replicator.is_none())
             .then(|| cx.commits.resends.open(self.state.id, &name))
             .flatten();
-        cx.commits.plan_aging(cx.timers, cx.now);
+        cx.commits
+            .plan_aging(cx.timers, &cx.engine.settings, cx.now);
         let key = self.producers.insert(Producer {
             seen,
             history,
@@ -484,7 +485,7 @@ impl Topic {
         }
         cx.clients.remove(producer.client);
         if let Some(history) = &producer.history {
-            cx.commits.resends.release(history, true);
+            cx.commits.resends.release(history, !self.deleted);
         }
         for &send in &producer.withheld {
             cx.engine
