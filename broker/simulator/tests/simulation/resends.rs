@@ -236,3 +236,45 @@ fn new_messages_may_get_the_ids_of_those_that_were_pending_at_a_reconnect() {
     publish(&mut world, &mut client, 2, &["e", "f", "g"]);
     assert_eq!(stored(&mut world, &topic).concat(), "abcdefg");
 }
+
+/// Its first sends may have timed out, or have gone to other partitions.
+#[test]
+fn ids_below_the_lowest_stored_one_are_new() {
+    let (mut world, topic) = world(true, Format::NEWEST);
+    for (first, texts) in [(5, ["a", "b"]), (3, ["c", "d"]), (0, ["e", "f"])] {
+        let mut client = connect(&mut world, &topic, "p");
+        assert_eq!(publish(&mut world, &mut client, first, &texts), [true; 2]);
+        world.crash(|_, _| TornWrite::Nothing);
+    }
+}
+
+#[test]
+fn a_cpp_producer_may_reconnect_twice_before_its_first_receipt() {
+    let (mut world, topic) = world(true, Format::NEWEST);
+    // The last two messages were numbered after the first reconnect.
+    let pending = [(0, "a"), (1, "b"), (2, "c"), (3, "d"), (1, "e"), (2, "f")];
+    for arrived in [1, 2, 3, 6] {
+        let mut client = ScriptedClient::connect_as(&mut world, 0, "Pulsar-CPP-v4.2.0");
+        open(&mut world, &mut client, &topic, 1, "p");
+        for (id, text) in &pending[..arrived] {
+            world.feed(client.peer, &frame("p", *id, 1, text));
+        }
+        world.run_until_idle();
+        world.cut(client.peer);
+    }
+    assert_eq!(stored(&mut world, &topic).concat(), "abcdef");
+}
+
+#[test]
+fn a_replay_of_what_was_stored_before_the_upgrade_is_still_dropped() {
+    let (mut world, topic) = world(true, Format::OLDEST_KEPT);
+    let mut client = connect(&mut world, &topic, "p");
+    publish(&mut world, &mut client, 0, &["a", "b"]);
+    world.config.format = Some(Format::NEWEST);
+    for texts in [&["a", "b", "c"][..], &["a", "b", "c", "d"]] {
+        world.restart();
+        let mut client = connect(&mut world, &topic, "p");
+        publish(&mut world, &mut client, 0, texts);
+    }
+    assert_eq!(stored(&mut world, &topic).concat(), "abcd");
+}

@@ -156,8 +156,8 @@ pub struct MessageDigest {
 /// The first messages of a producer.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct FirstMessages {
-    /// The first since its sequence ids began.
-    pub earliest: MessageDigest,
+    /// The one with the lowest sequence id since the ids began.
+    pub lowest: MessageDigest,
     /// The first of the latest connection that has stored any.
     pub latest: MessageDigest,
 }
@@ -187,7 +187,7 @@ value_of_fields!(MessageDigest {
     sequence_id,
     checksum
 });
-value_of_fields!(FirstMessages { earliest, latest });
+value_of_fields!(FirstMessages { lowest, latest });
 value_of_fields!(Bookmark { from, read, open });
 
 /// A JSON text, whose type belongs to the engine's geo-replication.

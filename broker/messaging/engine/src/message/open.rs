@@ -42,6 +42,9 @@ pub struct OpenProducer {
     /// yet, it restarts numbering from the broker's last sequence id, although its pending messages
     /// already use those ids.
     pub renumbers: bool,
+    /// Whether this is a C++ client reconnecting with the application's name. It renumbers likewise,
+    /// but must be told its true last sequence id.
+    pub may_repeat_ids: bool,
     /// Whether this is the Go client, which may send a delayed message after a batch with higher
     /// sequence ids.
     pub delays_late: bool,

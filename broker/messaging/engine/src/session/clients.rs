@@ -191,6 +191,9 @@ impl Session {
             renumbers: self.conn.peer.is_cpp()
                 && producer.producer_name.is_some()
                 && producer.user_provided_producer_name == Some(false),
+            may_repeat_ids: self.conn.peer.is_cpp()
+                && producer.epoch > Some(0)
+                && producer.user_provided_producer_name != Some(false),
             delays_late: self.conn.peer.is_go(),
             is_brittle: self.conn.peer.brittle,
             name: producer.producer_name,

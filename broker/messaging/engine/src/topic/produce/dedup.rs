@@ -128,8 +128,10 @@ pub(super) fn judge_own(
 ) -> Result<(DedupDecision, Option<i64>), StaticServerError> {
     let judged = judge_by_ids(topic, cx, (key, id), publish);
     let (data, limit) = (publish.frame.rest(), cx.engine.settings.max_message_size);
+    let falls_back =
+        topic.producers[key].ids.follow(publish) && topic.producers[key].open.may_repeat_ids;
     if matches!(judged.0, DedupDecision::Plain | DedupDecision::New(..))
-        || !restarts::is_restart(topic, id, data, limit)
+        || !restarts::is_restart(topic, id, data, falls_back, limit)
     {
         return Ok(judged);
     }
@@ -354,6 +356,7 @@ pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
         let name = topic.producers[key].name.clone();
         let sequence = on.then(|| register(topic, cx, &name)).flatten();
         if std::mem::replace(&mut topic.producers[key].sequence, sequence) != sequence {
+            topic.producers[key].ids = restarts::ConnectionIds::default();
             topic.producers[key].seen = sequence
                 .map(|id| seen_ids::take(topic, cx.commits, id))
                 .unwrap_or_default();

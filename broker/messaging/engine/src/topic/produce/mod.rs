@@ -83,8 +83,7 @@ pub(super) struct Producer {
     /// A cached copy of the producer's [highest non-delayed sequence id](overtaking).
     floor: Option<i64>,
     seen: seen_ids::SeenSequenceIds,
-    /// Whether deduplication has found a new message on this connection.
-    has_stored: bool,
+    ids: restarts::ConnectionIds,
     /// The entries that the producer may send again. A replicator has none.
     history: Option<SendHistory>,
     /// The PRODUCER command that opened this producer.
@@ -465,7 +464,7 @@ impl Topic {
             uploads: Vec::new(),
             late_chunks: 0,
             has_run: false,
-            has_stored: false,
+            ids: restarts::ConnectionIds::default(),
             withheld: Vec::new(),
             sequence,
             floor: own.and_then(|id| self.state.attributes.producer(id).floor),

@@ -361,6 +361,7 @@ impl Topic {
             && let Some(at) = cx.commits.resends.original(history, sequence_id, data)
         {
             dedup::count_duplicates(self, cx, key, publish.num_messages);
+            self.producers[key].ids.follow(publish);
             // With deduplication, all duplicates get the same receipt, as in Pulsar.
             return Ok(AcceptedSendOutcome::Resent(
                 sequence.map_or(at, |_| DUPLICATE),
@@ -415,7 +416,7 @@ impl Topic {
                 Some((id, highest))
             }
         };
-        if !self.producers[key].has_stored && self.producers[key].open.replicator.is_none() {
+        if restarts::may_be_first(&self.producers[key], publish) {
             let limit = cx.engine.settings.max_message_size;
             restarts::note_first(self, cx.commits, (key, id), data, limit);
         }

@@ -3,8 +3,12 @@
 //!
 //! Some libraries ignore the broker's last sequence id, and start from 0 in each process. The C++
 //! library continues after that id if it reconnects before its first receipt, although its pending
-//! messages have those ids. So the first repeated id is that of the producer's first message, or of
-//! the first new one on a connection. A replay has the same payload there, and a restart has not.
+//! messages have those ids. A known id is taken for a restart if
+//!
+//! * it is that of the producer's lowest message, or of the first new one on its latest connection,
+//!   and the payload differs;
+//! * it is below that of the lowest message, and so was never stored;
+//! * the ids of a young C++ producer fall back after a reconnect.
 
 use std::borrow::Cow;
 
@@ -16,18 +20,42 @@ use vela_log::DedupProducerId;
 use vela_log::attributes::{FirstMessages, MessageDigest, ProducerAttribute};
 use vela_proto::CompressionType;
 
-use super::{heritage, overlap, replicator, seen_ids};
+use super::{Producer, heritage, overlap, replicator, seen_ids};
 use crate::base::keys::ProducerKey;
 use crate::commit::CommitLog;
-use crate::message::StaticServerError;
+use crate::message::{PublishRequest, StaticServerError};
 use crate::topic::Topic;
 
 /// The bytes of a chunked message that its digest covers. The size of a whole chunk depends on its
 /// metadata, which differs in a replay.
 const CHUNK_BYTES: usize = 1024;
 
+/// A producer that has used more sequence ids than this has had a receipt.
+const YOUNG_IDS: i64 = 1 << 20;
+/// Stands for the lowest message if that was stored before any digest.
+const UNKNOWN: MessageDigest = MessageDigest {
+    sequence_id: i64::MIN,
+    checksum: 0,
+};
+
+/// The sequence ids that a producer has sent on its current connection.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionIds {
+    /// The id of the producer's lowest message, once this connection has recorded a digest.
+    lowest: Option<i64>,
+    previous: Option<i64>,
+}
+
+impl ConnectionIds {
+    /// Records a SEND, and returns whether its id is not above that of the one before.
+    pub(super) fn follow(&mut self, publish: &PublishRequest) -> bool {
+        let id = publish.send.sequence_id.cast_signed();
+        self.previous.replace(id) >= Some(id)
+    }
+}
+
 /// Returns the digest of an entry's first message, however it is batched or compressed. Returns
-/// `None` for a later chunk, or if the payload cannot be read.
+/// `None` for a later chunk, and for an encrypted or malformed entry.
 fn first_message(data: &[u8], max_message_size: u32) -> Option<MessageDigest> {
     let entry = Entry::parse(data).ok()?;
     let metadata = entry.metadata_view().filter(|it| it.encryption_keys == 0)?;
@@ -44,7 +72,11 @@ fn first_message(data: &[u8], max_message_size: u32) -> Option<MessageDigest> {
         compression => {
             let limit = overlap::unpack_limit(&entry, max_message_size as usize);
             let size = metadata.uncompressed_size as usize;
-            Cow::Owned(decompress(compression, entry.payload, size, limit).ok()?)
+            match decompress(compression, entry.payload, size, limit) {
+                Ok(payload) => Cow::Owned(payload),
+                // A replay that is batched differently then counts as a restart, which loses nothing.
+                Err(_) => return Some(digest(None, entry.payload)),
+            }
         }
     };
     let Some(count) = metadata.num_messages_in_batch else {
@@ -54,7 +86,14 @@ fn first_message(data: &[u8], max_message_size: u32) -> Option<MessageDigest> {
     Some(digest(first.metadata.sequence_id, first.payload))
 }
 
-/// Records the first new message of a connection, before it is stored.
+/// Returns whether [`note_first`] must see a new entry.
+#[inline]
+pub(super) fn may_be_first(producer: &Producer, publish: &PublishRequest) -> bool {
+    let id = publish.send.sequence_id.cast_signed();
+    producer.open.replicator.is_none() && producer.ids.lowest.is_none_or(|lowest| id < lowest)
+}
+
+/// Records the first new message of a connection, or the lowest of its producer, before it is stored.
 #[cold]
 pub(super) fn note_first(
     topic: &mut Topic,
@@ -63,29 +102,40 @@ pub(super) fn note_first(
     data: &[u8],
     max_message_size: u32,
 ) {
-    topic.producers[key].has_stored = true;
-    if let Some(latest) = first_message(data, max_message_size) {
-        let before = topic.state.attributes.producer(id).first_messages;
-        let before = before.filter(|_| heritage::highest(topic, id) >= 0);
-        let earliest = before.map_or(latest, |it| it.earliest);
-        let first = Some(FirstMessages { earliest, latest });
-        (topic.state).set(commits, (id, ProducerAttribute::FirstMessages(first)));
-    }
+    let Some(new) = first_message(data, max_message_size) else {
+        return;
+    };
+    let stored = topic.state.attributes.producer(id).first_messages;
+    let lowest = match stored.map_or(UNKNOWN, |it| it.lowest) {
+        before if heritage::highest(topic, id) >= 0 && before.sequence_id < new.sequence_id => {
+            before
+        }
+        _ => new,
+    };
+    let is_first = (topic.producers[key].ids.lowest.replace(lowest.sequence_id)).is_none();
+    let latest = stored.filter(|_| !is_first).map_or(new, |it| it.latest);
+    let first = ProducerAttribute::FirstMessages(Some(FirstMessages { lowest, latest }));
+    topic.state.set(commits, (id, first));
 }
 
-/// Returns whether an entry with known sequence ids begins with another message than was stored.
+/// Returns whether an entry with known sequence ids begins with a new message.
 pub(super) fn is_restart(
     topic: &Topic,
     id: DedupProducerId,
     data: &[u8],
+    falls_back: bool,
     max_message_size: u32,
 ) -> bool {
     let stored = topic.state.attributes.producer(id).first_messages;
-    stored.is_some_and(|FirstMessages { earliest, latest }| {
-        first_message(data, max_message_size).is_some_and(|new| {
-            let stored = [earliest, latest];
-            !stored.contains(&new) && stored.iter().any(|it| it.sequence_id == new.sequence_id)
-        })
+    let Some(FirstMessages { lowest, latest }) = stored else {
+        return false;
+    };
+    let is_young = heritage::highest(topic, id).saturating_sub(lowest.sequence_id) < YOUNG_IDS;
+    let new = first_message(data, max_message_size).filter(|it| ![lowest, latest].contains(it));
+    new.is_some_and(|MessageDigest { sequence_id, .. }| {
+        sequence_id <= lowest.sequence_id
+            || sequence_id == latest.sequence_id
+            || (falls_back && is_young)
     })
 }
 
@@ -110,6 +160,6 @@ pub(super) fn start_over(
     replicator::begin_source_ledger(topic, commits, id, -1)?;
     let seen = seen_ids::take(topic, commits, id);
     let producer = &mut topic.producers[key];
-    (producer.seen, producer.floor, producer.has_stored) = (seen, None, false);
+    (producer.seen, producer.floor, producer.ids.lowest) = (seen, None, None);
     Ok(())
 }
