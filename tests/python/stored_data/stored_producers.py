@@ -14,7 +14,8 @@ PROPERTIES = {"colour": "red"}
 
 def change(broker: Broker, method: str, path: str, body: object) -> None:
     """Calls the admin API of topics."""
-    request = urllib.request.Request(f"{broker.admin}{TOPICS}/{path}", json.dumps(body).encode(), {"Content-Type": "application/json"}, method=method)
+    data, headers = json.dumps(body).encode(), {"Content-Type": "application/json"}
+    request = urllib.request.Request(f"{broker.admin}{TOPICS}/{path}", data, headers, method=method)
     urllib.request.urlopen(request, timeout=20).close()
 
 
