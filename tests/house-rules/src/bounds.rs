@@ -169,7 +169,7 @@ const GIVES_UP: [&str; 5] = [
 ];
 /// The limits that drop something when reached, but give up no guarantee and so need no lapse
 /// counter.
-const NO_LAPSE: [&str; 10] = [
+const NO_LAPSE: [&str; 12] = [
     // These limits only affect caches and reports.
     "security/authentication/basic.rs REMEMBERED",
     "object-store/cache/ahead.rs STREAMS_MAX",
@@ -181,6 +181,9 @@ const NO_LAPSE: [&str; 10] = [
     // Non-persistent topics promise no delivery, and count what they drop.
     "maxConcurrentNonPersistentMessagePerConnection",
     "engine/subscription/consumers.rs WINDOW",
+    // A forgotten entry matters only if it is resent, and the broker then cannot tell.
+    "log/recent_sends.rs SENDS_MAX",
+    "engine/commit/resends.rs BUDGET_MAX",
     // Reaching this limit only causes a message to be redelivered.
     "client/src/core/consumer/joined.rs MAX_ENDED_CHUNKS",
 ];
