@@ -304,7 +304,7 @@ class TransactionSuite extends TransactionScenario {
         producer.newMessage(aborted).sequenceId(1).value(bytes("aborted")).send();
         done(aborted.abort());
         Transaction committed = begin();
-        producer.newMessage(committed).sequenceId(1).value(bytes("used")).send();
+        producer.newMessage(committed).sequenceId(1).value(bytes("aborted")).send();
         producer.newMessage(committed).sequenceId(2).value(bytes("kept")).send();
         producer.newMessage(committed).sequenceId(2).value(bytes("repeated")).send();
         done(committed.commit());
