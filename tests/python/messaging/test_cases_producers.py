@@ -279,7 +279,7 @@ class TestDeduplication:
                     send(raw, 4, b"chunk", uuid="u", chunk_id=chunk, num_chunks_from_msg=3, total_chunk_msg_size=15)
                     duplicate = is_duplicate(raw.expect("SEND_RECEIPT", sequence_id=4))
                     assert duplicate == again
-            send(raw, 4)
+            send(raw, 4, b"chunk")
             assert is_duplicate(raw.expect("SEND_RECEIPT", sequence_id=4))
 
     def test_chunked_messages_of_an_official_client_arrive_once(self, place):
