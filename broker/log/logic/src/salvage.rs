@@ -500,7 +500,7 @@ impl DamagedLogReplayer {
             let Some(topic) = self.state.topic_mut(id) else {
                 continue;
             };
-            keep_newest_cursors(&mut topic.cursors);
+            keep_newest_cursors(topic);
             let skipped = self
                 .unseen_cursors
                 .get(&id)
@@ -590,7 +590,11 @@ fn take(ranges: &mut Vec<Range<u32>>, id: u32) -> bool {
 }
 
 /// Keeps only the cursor with the highest id among cursors that share a name.
-fn keep_newest_cursors(cursors: &mut BTreeMap<CursorId, Box<CursorState>>) {
-    let newest = BTreeMap::from_iter(cursors.iter().map(|(id, it)| (it.name.clone(), *id)));
-    cursors.retain(|id, it| it.name.is_empty() || newest.get(&it.name) == Some(id));
+fn keep_newest_cursors(topic: &mut TopicState) {
+    let newest = BTreeMap::from_iter(topic.cursors.iter().map(|(id, it)| (&it.name, *id)));
+    let named = topic.cursors.iter().filter(|it| !it.1.name.is_empty());
+    let older = named.filter(|(id, it)| newest.get(&it.name) != Some(id));
+    for id in Vec::from_iter(older.map(|it| *it.0)) {
+        topic.delete_cursor(id);
+    }
 }
