@@ -301,6 +301,7 @@ impl RecentSends {
     pub(crate) fn replay(&mut self, topic: TopicId, at: Position, stored: &[u8]) {
         let data = (stored.get(entry::broker_metadata_len(stored)..)).unwrap_or(stored);
         let metadata = Entry::parse(data).ok().and_then(|it| it.metadata_view());
+        let metadata = metadata.filter(|it| !it.producer_name.is_empty());
         if let Some(it) =
             metadata.filter(|it| it.replicated_from.is_none() && it.marker_type.is_none())
         {

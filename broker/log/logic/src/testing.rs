@@ -304,7 +304,7 @@ fn topic_step(
                 return;
             };
             append(shard, LogRecord::SequenceClosed { topic, producer });
-            state.sequences.close(producer);
+            state.close_producer(producer);
         }
         ShardOp::CreateCursor(_, at) => {
             let mark_delete = entry(at).unwrap_or(Position::EARLIEST);
