@@ -84,6 +84,7 @@ fn the_rank_of_a_producer_is_forgotten_with_it() {
     assert_eq!(ranks(&world, &topic), [0, 1, 2]);
     let mut client = ScriptedClient::connect(&mut world, 0);
     open(&mut world, &mut client, &topic, 0, "fourth");
+    open(&mut world, &mut client, &topic, 1, "fifth");
     assert_eq!(ranks(&world, &topic), [1, 2]);
 }
 

@@ -94,6 +94,10 @@ impl Scene {
         crate::dedup::open(&mut self.world, &mut client, &self.topic, 1, &name);
         client.send_metadata(&mut self.world, metadata, payload);
         let (_, ledger, entry) = client.receipt(&mut self.world);
+        if from == "a" {
+            // Otherwise an equal message in the same millisecond would be a resend.
+            client.close_producer(&mut self.world, 1);
+        }
         self.leave(&client);
         (ledger, entry)
     }
