@@ -128,8 +128,7 @@ pub(super) fn judge_own(
 ) -> Result<(DedupDecision, Option<i64>), StaticServerError> {
     let judged = judge_by_ids(topic, cx, (key, id), publish);
     let (data, limit) = (publish.frame.rest(), cx.engine.settings.max_message_size);
-    let falls_back =
-        topic.producers[key].ids.follow(publish) && topic.producers[key].open.may_repeat_ids;
+    let falls_back = restarts::follow(&mut topic.producers[key], publish);
     if matches!(judged.0, DedupDecision::Plain | DedupDecision::New(..))
         || !restarts::is_restart(topic, id, data, falls_back, limit)
     {

@@ -18,7 +18,7 @@ use crate::topic::Topic;
 
 /// Whether a message is delayed or names its replication clusters. The Go client sends both kinds
 /// outside its open batch; the C++ client batches the latter.
-fn bypasses_batch(publish: &PublishRequest) -> bool {
+pub(super) fn bypasses_batch(publish: &PublishRequest) -> bool {
     let data = publish.frame.rest();
     let is_batch = |it: &Entry<'_>| {
         it.metadata_view()

@@ -361,7 +361,7 @@ impl Topic {
             && let Some(at) = cx.commits.resends.original(history, sequence_id, data)
         {
             dedup::count_duplicates(self, cx, key, publish.num_messages);
-            self.producers[key].ids.follow(publish);
+            restarts::follow(&mut self.producers[key], publish);
             // With deduplication, all duplicates get the same receipt, as in Pulsar.
             return Ok(AcceptedSendOutcome::Resent(
                 sequence.map_or(at, |_| DUPLICATE),

@@ -20,7 +20,7 @@ use vela_log::DedupProducerId;
 use vela_log::attributes::{FirstMessages, MessageDigest, ProducerAttribute};
 use vela_proto::CompressionType;
 
-use super::{Producer, heritage, overlap, replicator, seen_ids};
+use super::{Producer, heritage, overlap, overtaking, replicator, seen_ids};
 use crate::base::keys::ProducerKey;
 use crate::commit::CommitLog;
 use crate::message::{PublishRequest, StaticServerError};
@@ -46,12 +46,15 @@ pub(super) struct ConnectionIds {
     previous: Option<i64>,
 }
 
-impl ConnectionIds {
-    /// Records a SEND, and returns whether its id is not above that of the one before.
-    pub(super) fn follow(&mut self, publish: &PublishRequest) -> bool {
-        let id = publish.send.sequence_id.cast_signed();
-        self.previous.replace(id) >= Some(id)
+/// Records a SEND of a producer that may repeat its ids, and returns whether they have fallen back.
+/// A delayed message is not recorded, because the batch that it has overtaken has lower ids.
+pub(super) fn follow(producer: &mut Producer, publish: &PublishRequest) -> bool {
+    let id = Some(publish.send.sequence_id.cast_signed());
+    let falls_back = producer.ids.previous >= id;
+    if producer.open.may_repeat_ids && !overtaking::bypasses_batch(publish) {
+        producer.ids.previous = id;
     }
+    falls_back
 }
 
 /// Returns the digest of an entry's first message, however it is batched or compressed. Returns
