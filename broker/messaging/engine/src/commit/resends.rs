@@ -30,6 +30,11 @@ pub(crate) struct SendHistory {
 
 impl SendHistory {
     #[inline]
+    pub(crate) fn list(&self) -> SendListKey {
+        self.list
+    }
+
+    #[inline]
     pub(crate) fn may_resend(&self) -> bool {
         self.resent.is_some()
     }
@@ -111,8 +116,8 @@ impl Resends {
     }
 
     #[inline]
-    pub(crate) fn note(&mut self, history: &SendHistory, digest: FrameDigest, at: Position) {
-        if self.sends.push(history.list, digest, at) {
+    pub(crate) fn note(&mut self, list: SendListKey, digest: FrameDigest, at: Position) {
+        if self.sends.push(list, digest, at) {
             self.recharge();
         }
     }

@@ -331,6 +331,7 @@ impl Topic {
     ) -> Result<AcceptedSendOutcome, StaticServerError> {
         let (sent, producer) = (publish.frame.rest(), &self.producers[key]);
         let (sequence, replicated) = (producer.sequence, producer.open.replicator.is_some());
+        let history = (producer.history.as_ref()).map(|it| (it.list(), it.may_resend()));
         let refusal = publish
             .refused
             .or_else(|| {
@@ -356,8 +357,8 @@ impl Topic {
         // Only the broker writes broker entry metadata.
         let data = sent.get(entry::broker_metadata_len(sent)..).unwrap_or(sent);
         let sequence_id = publish.send.sequence_id;
-        if let Some(history) = &mut self.producers[key].history
-            && history.may_resend()
+        if let Some((_, true)) = history
+            && let Some(history) = &mut self.producers[key].history
             && let Some(at) = cx.commits.resends.original(history, sequence_id, data)
         {
             dedup::count_duplicates(self, cx, key, publish.num_messages);
@@ -376,10 +377,10 @@ impl Topic {
             Some(id) => self.store_deduplicated(cx, (key, id), publish, txn, data),
         }?;
         if let AcceptedSendOutcome::New { position, .. } = stored
-            && let Some(history) = &self.producers[key].history
+            && let Some((list, _)) = history
         {
             let digest = FrameDigest::new(sequence_id, data);
-            cx.commits.resends.note(history, digest, position);
+            cx.commits.resends.note(list, digest, position);
         }
         Ok(stored)
     }
