@@ -284,17 +284,6 @@ impl TxnParticipantState {
         Some(left)
     }
 
-    /// Returns whether `txn` is among the transactions most recently ended by their clients.
-    pub fn was_ended_by_client(&self, txn: TxnId) -> bool {
-        self.ended_by_clients.contains(&txn)
-    }
-
-    /// Returns the deadline of `txn`, if it is among the transactions most recently aborted by a
-    /// timeout or an operator.
-    pub fn deadline_of_cancelled(&self, txn: TxnId) -> Option<u64> {
-        self.cancelled.iter().rfind(|it| it.0 == txn).map(|it| it.1)
-    }
-
     pub(super) fn apply(&mut self, change: &TxnStateChange) {
         match change {
             TxnStateChange::Joined {
