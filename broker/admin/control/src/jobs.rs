@@ -7,6 +7,9 @@ use crate::{
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 
+/// A background job.
+pub type Job = BoxFuture<'static, ()>;
+
 /// The results of a background job's latest run, kept for diagnostics.
 pub enum BackgroundJobReport {
     /// The error of each scalable topic whose auto-scaling check failed, by topic path.
@@ -37,12 +40,13 @@ impl NamespaceFailureSummary {
     }
 }
 
-/// Starts all background jobs. Before each run, a job checks whether this broker is the leader, and
-/// no job keeps state that a new leader would need. Each job is a separate task, so that an
-/// unavailable remote cluster does not delay the split of a scalable topic's segment.
-pub fn start(control: &ControlPlane) {
+/// Starts all background jobs. `wrap` can limit a job's lifetime. Before each run, a job checks
+/// whether this broker is the leader, and no job keeps state that a new leader would need. Each job
+/// is a separate task, so that an unavailable remote cluster does not delay the split of a scalable
+/// topic's segment.
+pub fn start(control: &ControlPlane, wrap: impl Fn(Job) -> Job) {
     engine_calls::serve_cores(control);
-    let jobs: [BoxFuture<'static, ()>; 7] = [
+    let jobs: [Job; 7] = [
         Box::pin(intents::watch(control.clone())),
         Box::pin(scalable::controller::watch(control.clone())),
         Box::pin(inactive_partitioned::watch(control.clone())),
@@ -51,5 +55,6 @@ pub fn start(control: &ControlPlane) {
         Box::pin(migration::task::watch(control.clone())),
         Box::pin(packages::pending::watch(control.clone())),
     ];
-    jobs.into_iter().for_each(|job| control.host.spawn(job));
+    jobs.into_iter()
+        .for_each(|job| control.host.spawn(wrap(job)));
 }

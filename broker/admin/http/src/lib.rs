@@ -31,6 +31,7 @@ mod health;
 mod host;
 mod intents;
 mod job_status;
+mod job_switch;
 mod lookup;
 mod message_headers;
 mod message_index;
@@ -322,6 +323,14 @@ pub struct HttpServerHandle {
     /// One stop signal per port. The server thread is not joined, because idle keep-alive
     /// connections would delay a graceful shutdown. The thread ends with the process.
     _stop: Vec<oneshot::Sender<()>>,
+    jobs: job_switch::JobSwitch,
+}
+
+impl HttpServerHandle {
+    /// Ends the control plane's background jobs. The server keeps answering requests.
+    pub fn stop_jobs(&self) {
+        self.jobs.switch_off();
+    }
 }
 
 /// A listening HTTP or HTTPS port.
@@ -367,6 +376,8 @@ fn start_with(
         served.push(server::serve(listener, tls, app, limits.clone(), stopped));
         stop.push(sender);
     }
+    let jobs = job_switch::JobSwitch::default();
+    let switch = jobs.clone();
     std::thread::Builder::new()
         .name("vela-http".to_owned())
         .spawn(move || {
@@ -374,7 +385,7 @@ fn start_with(
             runtime.block_on(async {
                 tokio::spawn(cluster::settings::watch(api.clone()));
                 tokio::spawn(vela_system::stalls::heartbeat());
-                vela_control::jobs::start(&api);
+                vela_control::jobs::start(&api, |job| switch.guard(job));
                 tokio::spawn(cluster::group_rates::share(api.clone()));
                 api.peers
                     .clone()
@@ -388,7 +399,7 @@ fn start_with(
                 served.join_all().await;
             });
         })?;
-    Ok(HttpServerHandle { _stop: stop })
+    Ok(HttpServerHandle { _stop: stop, jobs })
 }
 
 fn resources(is_cluster: bool) -> AuthorizedRoutes {

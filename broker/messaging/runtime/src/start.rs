@@ -98,6 +98,7 @@ pub fn serve(
     tracing::info!("stopping");
     ready.store(false, Ordering::Release);
     drop(listeners);
+    web.stop_jobs();
     let clean =
         replication.stop() & member.iter().all(LocalClusterNodeHandle::leave) & threads.stop();
     drop(web);

@@ -64,7 +64,7 @@ impl SimulatedHttpThread {
         cluster.threads.spawn(&web.thread, run);
         (cluster.servers.listeners.borrow_mut()).insert(process.id.get(), Rc::downgrade(process));
         match cluster.config.jobs {
-            Some(_) => vela_control::jobs::start(control),
+            Some(_) => vela_control::jobs::start(control, |job| job),
             None => vela_control::engine_calls::serve_cores(control),
         }
     }
