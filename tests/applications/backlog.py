@@ -25,9 +25,11 @@ def acknowledges_in_part(history: History, it: Subscription, name: str) -> str:
     """The fault by which the client may have acknowledged only some chunks of this message (docs/compatibility.md)."""
     seen = history.subscriptions[it.name]
     is_dead = any(letter.id == name for letter in seen.dead_letters)
-    if name not in seen.finished and not is_dead:
+    # The broker completes the acknowledgment of a last chunk, unless it has begun to deliver anew.
+    is_interrupted = it.app.has(*DISCONNECT, "kill_driver") or does(it, "reset", *CLOSE)
+    if not is_interrupted or (name not in seen.finished and not is_dead):
         return ""
-    if it.language == "go" and (it.app.has(*DISCONNECT, "kill_driver") or does(it, "reset", *CLOSE)):
+    if it.language == "go":
         return "Go acknowledges chunks one by one, and may have been interrupted"
     if it.language in ("java", "v5") and it.failure == "nack" and it.is_shared and seen.failures[name]:
         if is_dead:

@@ -181,35 +181,6 @@ async def v5_checkpoint_returns_no_encrypted_message(b: Bench) -> None:
     expect((await b.payloads(queue, 1), await b.payloads(checkpoint, 1, QUIET_SECONDS)), ([b"secret"], []))
 
 
-@case("Java leaves chunks unacknowledged if a message's acknowledgment crosses")
-async def java_leaves_chunks_after_a_timeout(b: Bench) -> None:
-    consumer = await b.subscribe("java", True, ackTimeout=millis(2000), ackTimeoutTickTime=millis(100))
-    await b.publish_in_chunks(LARGE)
-    got = await b.receive(consumer, 1)
-    # The library must ask for the message again, and acknowledge it before that copy arrives.
-    b.link.lose_answers()
-    await b.await_figure("msgOutCounter", 6)
-    await b.settle(consumer, "ack", got)
-    expect(await b.backlog(), 2)
-
-
-@case("Java acknowledges all chunks only with the first of two copies")
-async def java_leaves_chunks_of_a_second_copy(b: Bench) -> None:
-    consumer, client = await b.subscribe("java", True), b.clients["java"]
-    await b.publish_in_chunks(LARGE)
-    first = await b.receive(consumer, 1)
-    await b.admin("POST", "subscription/s/resetcursor/1")
-    second = await b.receive(consumer, 1)
-    aborted, committed = [await client.driver.create("begin", client=client.number, timeout=60) for _ in range(2)]
-    await b.settle(consumer, "ack", first, aborted.number)
-    # The abort causes a third copy, which would tell the library of the chunks again.
-    await b.admin("POST", "subscriptionDispatchRate", {"dispatchThrottlingRateInMsg": 1, "ratePeriodInSecond": 3600})
-    await aborted.call("abort")
-    await b.settle(consumer, "ack", second, committed.number)
-    await committed.call("commit")
-    expect(await b.backlog(), 2)
-
-
 @case("after an acknowledgment timeout, Java drops the messages of partitions")
 async def java_drops_a_new_partition_after_a_timeout(b: Bench) -> None:
     await b.admin("PUT", "partitions", 1)
@@ -224,18 +195,21 @@ async def java_drops_a_new_partition_after_a_timeout(b: Bench) -> None:
 
 
 @case("a cumulative acknowledgment takes the chunks of a message")
-async def a_cumulative_acknowledgment_takes_a_first_chunk(b: Bench) -> None:
-    consumer = await b.subscribe("java")
-    with b.region.connect(b.topic) as producer:
-        producer.producer(b.topic)
-        for index in range(2):
+async def python_drops_a_message_that_a_reconnect_interrupts(b: Bench) -> None:
+    consumer = await b.subscribe("python")
+    for index in range(2):
+        with b.region.connect(b.topic) as producer:
+            producer.producer(b.topic)
             producer.publish(b"half", uuid="u", chunk_id=index, num_chunks_from_msg=2, total_chunk_msg_size=8, uncompressed_size=8)
-            await b.publish_in_chunks(b"after %d" % index)
-    got = await b.receive(consumer, 3)
-    expect([it.message.payload for it in got], [b"after 0", b"halfhalf", b"after 1"])
-    await b.settle(consumer, "cumulative", got[:1])
+        await b.await_figure("msgOutCounter", 1)
+        if index == 0:
+            await b.admin("PUT", "unload")
+    await b.publish_in_chunks(b"after")
+    got = await b.receive(consumer, 1)
+    expect([it.message.payload for it in got], [b"after"])
+    await b.settle(consumer, "cumulative", got)
     await consumer.close()
-    expect(await b.payloads(await b.subscribe("java"), 1), [b"after 1"])
+    expect(await b.backlog(), 0)
 
 
 async def run_case(name: str, site: Site) -> str:

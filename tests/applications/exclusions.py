@@ -99,10 +99,6 @@ CLIENT_FAULTS: Rules[Subscription] = {
         lambda it: it.language == "v5" and it.retries and it.app.has(*LOSE_RECEIPTS, "restart", "restore"),
     "a queue consumer of 5.0.1 sends dead letters without chunking, and keeps a message that is too large for that":
         lambda it: it.language == "v5" and it.retries and gets(it, "chunks"),
-    "Java leaves chunks unacknowledged if a message's acknowledgment crosses its timeout":
-        lambda it: it.language in ("java", "v5") and it.failure == "timeout" and gets(it, "chunks"),
-    "Java acknowledges all chunks only with the first of two copies of a message, whose transaction can abort (docs/compatibility.md)":
-        lambda it: it.language in ("java", "v5") and it.success == "transaction" and gets(it, "chunks") and does(it, "reset", "seek"),
     "Java 4.2.4 was seen to leave a consumer on a partition that was added while it closed (docs/compatibility.md)":
         lambda it: it.language == "java" and it.app.has("grow") and does(it, *CLOSE),
     "after an acknowledgment timeout, Java drops the messages of partitions that are added later (docs/compatibility.md)":
@@ -112,8 +108,8 @@ CLIENT_FAULTS: Rules[Subscription] = {
         and (it.naming != "name" or not it.app.has("plain")),
     "a checkpoint consumer of 5.0.1 is sent encrypted messages and returns none, despite its encryptionPolicy":
         lambda it: it.builder == "checkpoint" and it.app.has("encryption"),
-    "a cumulative acknowledgment takes the chunks of a message that the client has dropped, or that another producer has interrupted":
-        lambda it: it.success == "cumulative" and gets(it, "chunks") and (it.drops_chunks or len(it.app.producers) > 1),
+    "a cumulative acknowledgment takes the chunks of a message that the client has dropped":
+        lambda it: it.success == "cumulative" and gets(it, "chunks") and it.drops_chunks,
 }
 
 SUBSCRIPTIONS: Rules[Subscription] = {

@@ -126,9 +126,11 @@ def test_go_may_leave_some_chunks_after_a_reconnect(actions, left, broken):
     assert case.broken() == broken
 
 
-@pytest.mark.parametrize(("language", "letter", "broken"), [("java", 0, []), ("java", 1, LEFT), ("rust", 0, LEFT)])
-def test_java_may_leave_the_chunks_of_a_dead_letter(language, letter, broken):
+@pytest.mark.parametrize(("language", "letter", "actions", "broken"),
+                         [("java", 0, ["unload"], []), ("java", 0, [], LEFT), ("java", 1, ["unload"], LEFT), ("rust", 0, ["unload"], LEFT)])
+def test_java_may_leave_the_chunks_of_a_dead_letter_after_a_reconnect(language, letter, actions, broken):
     case = chunked([0, 1, 2], [0, 1], language)
+    case.app.actions = actions
     case.seen.failures[f"p.{letter}"] = 2
     case.seen.dead_letters.append(case.got[letter])
     assert case.broken() == broken
@@ -138,6 +140,7 @@ def test_java_may_leave_the_chunks_of_a_dead_letter(language, letter, broken):
                          [(0, 0, 1, []), (0, 1, 1, LEFT), (0, 0, 0, LEFT), (1, 0, 1, LEFT)])
 def test_java_may_leave_chunks_after_two_copies_of_a_failed_message(copied, redeliveries, failures, broken):
     case = chunked([0, 1, 2], [0, 1])
+    case.app.actions = ["unload"]
     case.seen.failures[f"p.{copied}"] = failures
     case.got.append(replace(case.got[copied], redeliveries=redeliveries))
     assert case.broken() == broken

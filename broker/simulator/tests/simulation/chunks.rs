@@ -89,10 +89,13 @@ impl Run {
                 let (number, chunks) = self.complete.remove(0);
                 let last = chunks.last().unwrap();
                 if action == 1 && is_shared {
-                    let nack = say::redeliver(last.consumer, vec![last.id()], None);
+                    let named = &chunks[self.rng.below(chunks.len() as u64) as usize];
+                    let nack = say::redeliver(last.consumer, vec![named.id()], None);
                     self.client.say(world, &nack);
                 } else {
-                    self.client.ack_all(world, last.consumer, &chunks);
+                    // Java sometimes names only the last chunk.
+                    let first = self.rng.below(chunks.len() as u64) as usize;
+                    self.client.ack_all(world, last.consumer, &chunks[first..]);
                     self.acknowledged.insert(number);
                 }
             }
@@ -152,5 +155,83 @@ fn each_chunked_message_reaches_one_consumer_whole() {
             run.act();
             run.receive();
         }
+        let backlog = run.world.stats(&run.topic).subscriptions["s"].backlog;
+        assert_eq!(backlog, 0, "VELA_SIM_SEED={seed}");
     }
+}
+
+/// Publishes messages of up to three chunks from three producers at once. Returns each entry's
+/// message, and whether it is the last entry of that message.
+fn interleave(world: &mut World, producer: &mut ScriptedClient, rng: &mut Rng) -> Vec<(u64, bool)> {
+    let (mut entries, mut open, mut begun) = (Vec::new(), Vec::new(), 0);
+    while begun < MESSAGES || !open.is_empty() {
+        if begun < MESSAGES && open.len() < 3 {
+            open.push((begun, 0, 1 + rng.below(3) as i32));
+            begun += 1;
+        }
+        let (number, index, count) = open.swap_remove(rng.below(open.len() as u64) as usize);
+        producer.send_metadata(world, chunk(&number.to_string(), index, count), b"part");
+        producer.receipt(world);
+        entries.push((number, index + 1 == count));
+        open.extend((index + 1 < count).then_some((number, index + 1, count)));
+    }
+    entries
+}
+
+#[test]
+fn a_cumulative_acknowledgment_spares_the_messages_that_end_after_it() {
+    for seed in seeds(100) {
+        let (rng, (mut world, topic, mut producer)) = (&mut Rng::new(seed), filled(&[]));
+        let entries = interleave(&mut world, &mut producer, rng);
+        let (world, mut left) = (&mut world, Vec::from_iter(0..entries.len()));
+        while !left.is_empty() {
+            let mut client = ScriptedClient::connect(world, 0);
+            client.subscribe(world, &topic, "s", false, 1);
+            let got = client.receive(world, 1, 1 + rng.below(30) as u32);
+            let numbers = Vec::from_iter(got.iter().map(|it| it.entry as usize));
+            assert!(left.starts_with(&numbers), "VELA_SIM_SEED={seed}");
+            for last in got.iter().filter(|it| entries[it.entry as usize].1) {
+                client.ack(world, 1, vec![last.id()], true);
+                let is_done = |number| entries[..=last.entry as usize].contains(&(number, true));
+                left.retain(|it| !is_done(entries[*it].0));
+                if rng.one_in(3) {
+                    break;
+                }
+            }
+            let backlog = world.stats(&topic).subscriptions["s"].backlog;
+            assert_eq!(backlog, left.len() as u64, "VELA_SIM_SEED={seed}");
+            client.close_consumer(world, 1);
+            if rng.one_in(3) {
+                world.restart();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cumulative_acknowledgment_takes_an_abandoned_message() {
+    let (mut world, topic, mut client) = filled(&[]);
+    world.configure(|it| it.keep_alive_interval_seconds = 0);
+    client.consume(&mut world, &topic, "s", false, 7, 10);
+    client.send_metadata(&mut world, chunk("u", 0, 2), b"half");
+    for (pause_ms, backlog) in [(0, 1), (60_000, 0)] {
+        world.advance(pause_ms);
+        client.send_metadata(&mut world, MessageMetadata::default(), b"whole");
+        let last = client.messages(&mut world).pop().unwrap();
+        client.ack(&mut world, 7, vec![last.id()], true);
+        assert_eq!(world.stats(&topic).subscriptions["s"].backlog, backlog);
+    }
+}
+
+#[test]
+fn a_parked_chunk_follows_its_redelivered_message() {
+    let (mut world, topic, mut client) = filled(&[]);
+    client.consume(&mut world, &topic, "s", true, 7, 2);
+    (0..3).for_each(|index| client.send_metadata(&mut world, chunk("u", index, 3), b"part"));
+    assert_eq!(client.messages(&mut world).len(), 2);
+    client.consume(&mut world, &topic, "s", true, 8, 1);
+    client.close_consumer(&mut world, 8);
+    client.say(&mut world, &say::redeliver(7, Vec::new(), None));
+    let again = client.receive(&mut world, 7, 10);
+    assert_eq!(Vec::from_iter(again.iter().map(|it| it.entry)), [0, 1, 2]);
 }

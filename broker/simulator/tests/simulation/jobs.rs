@@ -224,8 +224,8 @@ fn only_fatal_jobs_become_dead_letters_however_long_jobs_take() {
 }
 
 #[test]
-fn a_limit_of_unacknowledged_messages_does_not_stop_within_a_chunked_job() {
-    for limits in [(3, 0), (0, 3)] {
+fn a_limit_of_unacknowledged_messages_counts_a_chunked_job_once() {
+    for limits in [(2, 0), (0, 2)] {
         let world = &mut World::with_settings(|it| {
             (
                 it.policies.max_unacked_per_consumer,
@@ -233,7 +233,7 @@ fn a_limit_of_unacknowledged_messages_does_not_stop_within_a_chunked_job() {
             ) = limits
         });
         let mut client = worker(world);
-        for n in 0..10 {
+        for n in 0..20 {
             let chunk = MessageMetadata {
                 uuid: Some((n / 5).to_string()),
                 chunk_id: Some(n % 5),
@@ -244,7 +244,7 @@ fn a_limit_of_unacknowledged_messages_does_not_stop_within_a_chunked_job() {
         }
         for _ in 0..2 {
             let got = client.messages(world);
-            assert_eq!(got.len(), 5);
+            assert_eq!(got.len(), 10);
             client.ack_all(world, 1, &got);
         }
     }

@@ -251,3 +251,23 @@ fn a_reader_that_stands_still_keeps_its_ledgers_until_they_are_evicted() {
     assert!(first >= 170, "{first}");
     assert_eq!(numbers, (first..200).collect::<Vec<_>>());
 }
+
+#[test]
+fn only_the_same_reader_continues_after_an_unload() {
+    for (successor, expected) in [("first", &["b"][..]), ("second", &["a", "b"])] {
+        let (mut world, topic, _) = filled(&["a", "b"]);
+        let open = |world: &mut World, name: &str| {
+            let mut client = ScriptedClient::connect(world, 0);
+            let mut command = say::reader(&topic, "fixed", 7, client.request());
+            command.consumer_name = Some(name.into());
+            client.subscribe_with(world, command);
+            client
+        };
+        let mut client = open(&mut world, "first");
+        let got = client.receive(&mut world, 7, 1);
+        client.ack(&mut world, 7, vec![got[0].id()], true);
+        world.expect_done(&topic, vela_engine::admin::TopicRequest::Unload);
+        let texts = open(&mut world, successor).receive_texts(&mut world, 7, 10);
+        assert_eq!(texts, expected);
+    }
+}

@@ -1,5 +1,6 @@
 //! Transactions: a crash after every step of a commit, and what moves cursors or deletes entries meanwhile.
 
+mod chunks;
 mod copies;
 mod cumulative;
 mod memory;

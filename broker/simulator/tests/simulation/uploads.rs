@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use vela_engine::admin::{CursorResetTarget, SubscriptionRequest, TopicRequest};
+use vela_engine::admin::{AdminResponse, CursorResetTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::CommandSend;
 use vela_simulator::World;
@@ -78,6 +78,46 @@ fn skipping_clearing_expiring_and_resetting_stop_before_an_upload() {
         scene.ask(SkipAll);
         assert_eq!(scene.backlog("s"), 0);
     }
+}
+
+#[test]
+fn a_ttl_stops_before_an_upload() {
+    let mut scene = Scene::new();
+    scene.world.configure(|it| {
+        (it.policies.ttl_seconds, it.message_expiry_check_interval_ms) = (1, 1000);
+        it.keep_alive_interval_seconds = 0;
+    });
+    scene.world.pass(30_000, 1000);
+    assert_eq!(scene.backlog("s"), 2);
+    scene.upload("large", 2..4);
+    scene.world.pass(10_000, 1000);
+    assert_eq!(scene.backlog("s"), 0);
+}
+
+#[test]
+fn a_seek_to_the_end_stops_before_an_upload() {
+    let latest = say::id(i64::MAX as u64, i64::MAX as u64);
+    for seek in [
+        say::seek_id(7, 99, latest),
+        say::seek_time(7, 99, u64::MAX >> 1),
+    ] {
+        let mut scene = Scene::new();
+        let mut client = ScriptedClient::connect(&mut scene.world, 0);
+        client.subscribe(&mut scene.world, &scene.topic, "s", false, 7);
+        client.say(&mut scene.world, &seek);
+        scene.world.run_until_idle();
+        assert_eq!(scene.backlog("s"), 2);
+    }
+}
+
+#[test]
+fn a_truncation_is_refused_during_an_upload() {
+    let mut scene = Scene::new();
+    let answer = scene.world.ask(&scene.topic, TopicRequest::Truncate);
+    assert!(matches!(answer, Some(AdminResponse::Conflict(text)) if text.contains("chunked")));
+    scene.upload("large", 2..4);
+    (scene.world).expect_done(&scene.topic, TopicRequest::Truncate);
+    assert_eq!(scene.backlog("s"), 0);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Identifiers, time, costs and counters. Every other layer may use them.
 
+pub(crate) mod chunk;
 pub(crate) mod client;
 pub mod cost;
 pub(crate) mod counters;

@@ -9,6 +9,7 @@ use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::recent_sends::{FrameDigest, RecentSends, SendListKey};
 use vela_log::{Position, TopicId};
 
+use crate::base::chunk::Chunk;
 use crate::base::timers::{ShardTimerAction, ShardTimerQueue};
 use crate::context::settings::Settings;
 
@@ -107,7 +108,7 @@ impl Resends {
             sequence_id,
             metadata.map_or(sequence_id, |it| it.sequence_id),
         ];
-        let is_chunk = metadata.is_some_and(|it| it.num_chunks > Some(1));
+        let is_chunk = metadata.is_some_and(|it| Chunk::of(&it).is_some());
         let digests = ids.map(|id| FrameDigest::new(id, entry));
         history.resent = self
             .sends

@@ -17,6 +17,7 @@ use vela_proto::{CompressionType, SingleMessageMetadata};
 
 use super::CompactedEntry;
 use super::keys::{LatestMessageByKeyIndex, MessageId};
+use crate::base::chunk::Chunk;
 use crate::context::settings::Settings;
 
 /// Maximum number of messages in a batch that compaction unpacks, which is the maximum number of
@@ -33,8 +34,8 @@ enum CompactionEntryKind<'a> {
     Hidden,
     /// An unbatched message, or the last chunk of a chunked message.
     Single(MetadataView<'a>),
-    /// A chunk other than the last, with the uuid of its message.
-    Chunk(MetadataView<'a>, &'a [u8]),
+    /// A chunk other than the last, with the hash of its uuid.
+    Chunk(MetadataView<'a>, [u8; 8]),
     /// A well-formed batch: the uncompressed payload and the number of messages.
     Batch(Cow<'a, [u8]>, i32),
     /// A batch that cannot be unpacked, with its number of messages.
@@ -48,7 +49,7 @@ pub(super) struct CompactionFilter {
     /// The position of each chunked message's last chunk, keyed by the message's uuid.
     chunked: LatestMessageByKeyIndex,
     /// For each chunked message's uuid, the position of the latest first chunk, and the number of
-    /// chunks seen in order from there. A reopened producer may use a uuid again.
+    /// chunks seen in order from there.
     begun: LatestMessageByKeyIndex,
     /// For each key, the first chunk of its latest chunked message.
     starts: LatestMessageByKeyIndex,
@@ -109,27 +110,25 @@ impl CompactionFilter {
             CompactionEntryKind::Hidden => {}
             CompactionEntryKind::Chunk(metadata, uuid) => {
                 if let Some(chunk) = self.chunk_in_order(&metadata) {
-                    let first = self.begun.get(uuid).filter(|_| chunk > 0);
+                    let first = self.begun.get(&uuid).filter(|_| chunk > 0);
                     let first = first.map_or(entry.position, |it| it.0);
-                    self.begun.set(uuid, (first, chunk + 1));
+                    self.begun.set(&uuid, (first, chunk + 1));
                 }
             }
             CompactionEntryKind::Opaque(_) => self.unopened += 1,
             CompactionEntryKind::Single(metadata) => {
+                let uuid = Chunk::of(&metadata).map(|it| it.uuid.bytes());
                 // A message that may have lost chunks replaces no earlier value, since no consumer could read it.
                 if let Some(key) = metadata.partition_key
                     && self.chunk_in_order(&metadata).is_some()
                 {
                     self.keys.set(key, (entry.position, 0));
-                    let is_chunked = metadata.chunk_id > Some(0);
-                    if let Some(first) =
-                        (metadata.uuid.filter(|_| is_chunked)).and_then(|it| self.begun.get(it))
-                    {
+                    if let Some(first) = uuid.and_then(|it| self.begun.get(&it)) {
                         self.starts.set(key, (first.0, 0));
                     }
                 }
-                if let Some(uuid) = metadata.uuid {
-                    self.chunked.set(uuid, (entry.position, 0));
+                if let Some(uuid) = uuid {
+                    self.chunked.set(&uuid, (entry.position, 0));
                 }
             }
             CompactionEntryKind::Batch(payload, count) => {
@@ -149,7 +148,7 @@ impl CompactionFilter {
     /// Indexes an entry of the old compacted view, if it is a chunk of an incomplete message.
     pub(super) fn learn_unfinished(&mut self, entry: &CompactedEntry, has_room: bool) {
         self.cost += MESSAGE_COST + entry.data.len();
-        let is_chunk = metadata_of(entry).is_some_and(|it| it.uuid.is_some());
+        let is_chunk = metadata_of(entry).is_some_and(|it| Chunk::of(&it).is_some());
         if has_room
             && entry.unfinished
             && is_chunk
@@ -162,10 +161,10 @@ impl CompactionFilter {
     /// Returns a chunk's index if all earlier chunks of its message were seen. An unchunked message
     /// counts as chunk 0.
     fn chunk_in_order(&self, metadata: &MetadataView<'_>) -> Option<usize> {
-        let Some((uuid, chunk @ 1..)) = metadata.uuid.zip(metadata.chunk_id) else {
+        let Some(chunk) = Chunk::of(metadata).filter(|it| !it.is_first()) else {
             return Some(0);
         };
-        Some(self.begun.get(uuid)?.1).filter(|next| *next == chunk as usize)
+        Some(self.begun.get(&chunk.uuid.bytes())?.1).filter(|next| *next == chunk.index as usize)
     }
 
     /// Reduces an entry to the messages that compaction keeps. Returns the batch index of the last
@@ -191,12 +190,12 @@ impl CompactionFilter {
                 stays.then_some(-1)
             }
             CompactionEntryKind::Chunk(metadata, uuid) => {
-                let end = self.chunked.get(uuid);
+                let end = self.chunked.get(&uuid);
                 let end = end.filter(|end| entry.unfinished && end.0 > entry.position);
                 entry.unfinished &= end.is_none();
                 let stays = match entry.unfinished {
                     true => metadata.publish_time >= self.abandoned_ms,
-                    false if self.is_replaced(uuid, metadata.partition_key, entry.position) => {
+                    false if self.is_replaced(&uuid, metadata.partition_key, entry.position) => {
                         false
                     }
                     false => self.stays(
@@ -281,11 +280,8 @@ impl CompactionFilter {
                 None => CompactionEntryKind::Opaque(count),
             };
         }
-        if let (Some(uuid), Some(chunk), Some(chunks)) =
-            (metadata.uuid, metadata.chunk_id, metadata.num_chunks)
-            && chunk < chunks.saturating_sub(1)
-        {
-            return CompactionEntryKind::Chunk(metadata, uuid);
+        if let Some(chunk) = Chunk::of(&metadata).filter(|it| !it.is_last()) {
+            return CompactionEntryKind::Chunk(metadata, chunk.uuid.bytes());
         }
         // An empty value is a tombstone like a null one, because not every client can send null.
         metadata.null_value |= is_empty(&entry, &metadata, self.decoded_max);

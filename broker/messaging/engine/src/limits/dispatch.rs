@@ -189,12 +189,15 @@ impl DispatchRateLimiters {
     ) {
         let (settings, replicates) = (&cx.settings, sub.is_replicator());
         if !settings.dispatch_throttling_on_non_backlog_consumer_enabled && !replicates {
-            let unread = log.state.ledgers.entries_between(sub.read, log.confirmed);
+            let unread = log
+                .state
+                .ledgers
+                .entries_between(sub.read_position(), log.confirmed);
             // The ledgers that the topic's compacted view replaces may be deleted, so count the
             // whole compacted view as unread until it has been read.
             let view = log
                 .view
-                .filter(|view| sub.read < view.last && sub.reads_compacted());
+                .filter(|view| sub.read_position() < view.last && sub.reads_compacted());
             let unread = unread.max(view.map_or(0, |view| view.entries));
             if unread < settings.managed_ledger_cursor_backlogged_threshold {
                 return;

@@ -1,11 +1,13 @@
 //! Acknowledgment and redelivery.
 
+use std::collections::BTreeSet;
+
 use vela_proto::ServerError;
 
 use super::content::stored_batch_size;
-use super::pending_acks::PendingAckRequeueReason;
+use super::entries::{Released, masked};
 use super::selection::excerpts::FilteredBatchAckMapper;
-use super::{Subscription, TopicLogView, cumulative, masked, memory, recall, selection};
+use super::{Subscription, TopicLogView, cumulative, memory, recall, selection};
 use crate::base::error_code;
 use crate::base::keys::ConsumerKey;
 use crate::base::time::Now;
@@ -55,6 +57,11 @@ pub(super) fn is_next_whole_entry(id: &AckedId, next: &AckedId) -> bool {
         && next.ack_set.is_empty()
 }
 
+pub(super) fn whole_entry(position: Position) -> AckedId {
+    let ack_set = Vec::new();
+    AckedId { position, ack_set }
+}
+
 /// The outcome of an ACK.
 #[derive(Default)]
 pub(crate) struct AckResult {
@@ -96,6 +103,11 @@ impl Subscription {
             .view
             .and_then(|view| self.defer_acks(log, view, ids, cumulative));
         if !cumulative {
+            if self.entries.chunks().is_some() {
+                let whole = ids.iter().filter(|id| id.ack_set.iter().all(|it| *it == 0));
+                let others = self.other_chunks(whole.map(|id| id.position));
+                ids.extend(others.map(whole_entry));
+            }
             // The Go client lists ids in no order. The order has no effect on the outcome.
             ids.sort_unstable_by_key(|id| id.position);
             masked::exclude(self, log.state, ids);
@@ -110,7 +122,8 @@ impl Subscription {
             && !self.dispatcher.tracks_pending()
         {
             // A cumulative ACK with other than one id, or on a Shared subscription, is accepted and ignored.
-            done.refusal = self.ack_cumulative(cx, log, consumer, id);
+            let mut singly = Vec::new();
+            done.refusal = self.ack_cumulative(cx, log, (consumer, id), now, &mut singly);
             // As in Pulsar, it counts as one acknowledgment, however many messages it covers.
             let count = u64::from(done.refusal.is_none());
             self.consumers[consumer].acked.add(count, now.ms);
@@ -120,6 +133,7 @@ impl Subscription {
                 // replicated.
                 done.unblocks = true;
             }
+            ids.append(&mut singly);
         }
         if let Some(view) = log.view {
             let settling = self.settle_deferred(log, view);
@@ -131,6 +145,21 @@ impl Subscription {
         }
         done.trims = self.finish_ack(log, before, ids.len(), now);
         done
+    }
+
+    /// Returns the other chunks of each message whose last chunk is among the `named` entries.
+    #[inline]
+    pub(super) fn other_chunks(
+        &self,
+        named: impl Iterator<Item = Position>,
+    ) -> std::vec::IntoIter<Position> {
+        let chunks = self.entries.chunks().filter(|it| !it.is_empty());
+        let others = chunks.map(|chunks| {
+            let named = BTreeSet::from_iter(named);
+            let others = named.iter().flat_map(|at| chunks.before_last(*at));
+            Vec::from_iter(others.filter(|at| !named.contains(at)))
+        });
+        others.unwrap_or_default().into_iter()
     }
 
     /// Acknowledges the messages that the consumers' message selectors have rejected.
@@ -159,7 +188,7 @@ impl Subscription {
     ) -> bool {
         self.memory.note(ids.max(1));
         let after = self.mark_delete(log.state);
-        self.read = self.read.max(self.view_position.unwrap_or(after));
+        self.read_past(self.view_position.unwrap_or(after));
         if after > before {
             self.advanced.note(now.ms);
         }
@@ -170,9 +199,11 @@ impl Subscription {
         &mut self,
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
-        consumer: ConsumerKey,
-        id: &AckedId,
+        (consumer, id): (ConsumerKey, &AckedId),
+        now: Now,
+        singly: &mut Vec<AckedId>,
     ) -> Option<StaticServerError> {
+        let named = id.position;
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Some(BEYOND);
         }
@@ -187,14 +218,33 @@ impl Subscription {
             if position <= self.mark_delete(log.state) {
                 return wide;
             }
-            &AckedId {
-                position,
-                ack_set: Vec::new(),
-            }
+            &whole_entry(position)
         } else {
             id
         };
-        self.mark_through(log, id.position, &id.ack_set).or(wide)
+        (self.ack_through(cx, log, (id, named), now, singly)).or(wide)
+    }
+
+    /// Acknowledges cumulatively up to `id`, except for the chunks of messages that end after the
+    /// entry that the client has `named`. The entries around those are acknowledged individually,
+    /// and added to `singly`.
+    #[inline]
+    pub(super) fn ack_through(
+        &mut self,
+        cx: &EngineContext,
+        log: &mut TopicLogView<'_>,
+        (id, named): (&AckedId, Position),
+        now: Now,
+        singly: &mut Vec<AckedId>,
+    ) -> Option<StaticServerError> {
+        let Some(spared) = cumulative::spare_chunks(self, log.state, (id, named), now, singly)
+        else {
+            return self.mark_through(log, id.position, &id.ack_set);
+        };
+        self.move_cursor(log, log.state.ledgers.prev(spared));
+        let mut done = AckResult::default();
+        self.ack_individually(cx, log, singly, &mut done);
+        done.refusal
     }
 
     /// Cumulatively acknowledges the entries before `to`, and the messages of entry `to` whose bits
@@ -253,7 +303,7 @@ impl Subscription {
         done: &mut AckResult,
     ) -> u64 {
         let before = self.mark_delete(log.state);
-        let (mut released, mut changed) = (PendingAckRemovalResult::default(), Vec::new());
+        let (mut released, mut changed) = (Released::default(), Vec::new());
         for run in ids.chunk_by(is_next_whole_entry) {
             if let [first, .., last] = run
                 && self.ack_run(log, first.position, last.position, &mut released)
@@ -289,16 +339,18 @@ impl Subscription {
         log: &mut TopicLogView<'_>,
         first: Position,
         last: Position,
-        released: &mut PendingAckRemovalResult,
+        released: &mut Released,
     ) -> bool {
         let acked = last <= log.confirmed
-            && !self.selection.as_ref().is_some_and(|it| it.has_excerpts())
+            && self.entries.excerpts().is_none()
             && match self.cursor {
                 Some(cursor) => log.state.ack_run(cursor, first, last),
                 None => self.own.ack_range(&log.state.ledgers, first, last),
             };
-        if acked {
-            self.release_run(first, last, released);
+        if acked && (self.dispatcher.tracks_pending() || self.entries.chunks().is_some()) {
+            self.entries.acknowledge_run(first, last, released);
+        } else if acked {
+            released.messages += last.entry.abs_diff(first.entry) + 1;
         }
         acked
     }
@@ -309,14 +361,14 @@ impl Subscription {
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
         id: &'a AckedId,
-        released: &mut PendingAckRemovalResult,
+        released: &mut Released,
     ) -> Result<Option<log::AckedId<'a>>, StaticServerError> {
         if id.position > log.confirmed || id.position.is_excerpt() {
             return Err(BEYOND);
         }
         if is_partial(self, cx, &id.ack_set)
             && self.unreserved(log.state, id.position).is_none()
-            && !(self.masked.as_ref()).is_some_and(|it| it.contains(id.position))
+            && !self.entries.is_masked(id.position)
         {
             return Ok(None);
         }
@@ -372,7 +424,7 @@ impl Subscription {
         if words > MAX_WORDS {
             return Err(());
         }
-        let held = self.pending_acks.get(id.position).map(|held| held.batch);
+        let held = self.entries.held().get(id.position).map(|held| held.batch);
         let size = held.or_else(|| stored_batch_size(log.state, log.commits, id.position));
         match size.is_none() && words > UNCHECKED_WORDS && id.position > self.read {
             true => Err(()),
@@ -405,7 +457,7 @@ impl Subscription {
         log: &TopicLogView<'_>,
         position: Position,
         outcome: CursorAckOutcome,
-        released: &mut PendingAckRemovalResult,
+        released: &mut Released,
     ) {
         let open = self.acks(log.state).ack_set(position);
         let open = open.map(|open| {
@@ -414,18 +466,14 @@ impl Subscription {
         });
         // A pending entry of a trimmed ledger counts as acknowledged.
         let trimmed =
-            || self.pending_acks.get(position).is_some() && !log.state.ledgers.contains(position);
+            || self.entries.held().get(position).is_some() && !log.state.ledgers.contains(position);
         let done = outcome.newly_acked || trimmed();
-        self.release(position, done, open.as_deref(), released);
+        (self.entries).acknowledge(position, done, open.as_deref(), released);
         if self.selection.is_some() {
             selection::acknowledged(self, log.state, position);
         }
-        if self.masked.is_some() {
-            let holder = self.pending_acks.get(position).map(|it| it.owner);
-            if masked::settle(self, log.state, position) {
-                released.holders.extend(holder);
-                released.unblocks = true;
-            }
+        if self.entries.is_masked(position) {
+            masked::settle(self, log.state, position, released);
         }
     }
 
@@ -439,12 +487,12 @@ impl Subscription {
         epoch: Option<u64>,
     ) -> bool {
         if self.dispatcher.tracks_pending() {
-            self.requeue_pending(consumer, ids);
+            recall::request(self, consumer, ids);
             self.unblock(cx, Some(consumer));
             // A consumer that requests redelivery is unblocked as soon as it is below its
             // unacked-message limit, not only at half of the limit.
             let limit = self.max_unacked_per_consumer(cx);
-            if self.pending_acks.unacked_of(consumer) < limit
+            if self.entries.acknowledgeable(Some(consumer)) < limit
                 && !super::losses::holds_suspect(self, consumer)
             {
                 self.consumers.unblock(consumer);
@@ -468,125 +516,5 @@ impl Subscription {
             self.rewind(mark_delete);
         }
         served
-    }
-}
-
-/// The effect of acknowledgments on the pending acks.
-#[derive(Default)]
-pub(super) struct PendingAckRemovalResult {
-    /// The consumers at which the acknowledged entries were pending.
-    holders: Vec<ConsumerKey>,
-    /// The number of newly acknowledged messages.
-    messages: u64,
-    /// Whether the acknowledgments have unblocked an entry that was waiting to be dispatched.
-    pub(super) unblocks: bool,
-}
-
-/// Returns an upper bound on the number of an entry's messages that are still pending at a consumer
-/// after an acknowledgment.
-#[inline]
-pub(super) fn messages_left(whole: bool, open: Option<&[i64]>) -> u32 {
-    match open {
-        _ if whole => 0,
-        Some(set) => set.iter().map(|word| word.count_ones()).sum(),
-        // Nothing changed: the entry was acknowledged before, or does not exist.
-        None => u32::MAX,
-    }
-}
-
-impl PendingAckRemovalResult {
-    #[inline]
-    pub(super) fn add(&mut self, holder: ConsumerKey, messages: u32) {
-        self.messages += u64::from(messages);
-        if self.holders.last() != Some(&holder) {
-            self.holders.push(holder);
-        }
-    }
-}
-
-impl Subscription {
-    /// Removes an acknowledged entry, or its acknowledged part, from the consumer that holds it.
-    pub(super) fn release(
-        &mut self,
-        position: Position,
-        whole: bool,
-        open: Option<&[i64]>,
-        released: &mut PendingAckRemovalResult,
-    ) {
-        if self.selection.is_some() && selection::release(self, position, whole, open, released) {
-            return;
-        }
-        if !self.dispatcher.tracks_pending() {
-            released.messages += u64::from(whole);
-            return;
-        }
-        match self
-            .pending_acks
-            .shrink(position, messages_left(whole, open))
-        {
-            Some((held, messages)) => {
-                released.add(held.owner, messages);
-                released.unblocks |=
-                    held.open == 0 && self.dispatcher.released(held.owner, held.slot);
-            }
-            None if whole => self.release_unheld(position, released),
-            None => {}
-        }
-    }
-
-    /// Removes the acknowledged whole entries `first..=last` of one ledger from the consumers that
-    /// hold them, like [`Self::release`].
-    fn release_run(
-        &mut self,
-        first: Position,
-        last: Position,
-        released: &mut PendingAckRemovalResult,
-    ) {
-        if !self.dispatcher.tracks_pending() {
-            released.messages += last.entry.abs_diff(first.entry) + 1;
-            return;
-        }
-        let (mut next, mut unheld) = (first.entry, Vec::new());
-        self.pending_acks.take_run(first, last, |position, held| {
-            if position.entry > next {
-                unheld.extend(next..position.entry);
-            }
-            next = position.entry + 1;
-            released.add(held.owner, held.open);
-            released.unblocks |= self.dispatcher.released(held.owner, held.slot);
-        });
-        for entry in unheld.into_iter().chain(next..=last.entry) {
-            self.release_unheld(Position::new(first.ledger, entry), released);
-        }
-    }
-
-    /// Removes an acknowledged entry that is not pending at any consumer from all queues in which
-    /// it may be waiting for delivery.
-    fn release_unheld(&mut self, position: Position, released: &mut PendingAckRemovalResult) {
-        self.replay.remove(&position);
-        self.selection
-            .iter_mut()
-            .for_each(|it| it.unqueue(position));
-        released.unblocks |= self.delayed.take(position);
-        released.messages += 1;
-        released.unblocks |= self.dispatcher.remove_parked(position);
-    }
-
-    /// Moves a consumer's pending entries to the replay set; `None` means all of them.
-    fn requeue_pending(&mut self, consumer: ConsumerKey, ids: Option<Vec<Position>>) {
-        let Some(ids) = ids else {
-            return recall::begin(self, consumer, PendingAckRequeueReason::Requested);
-        };
-        for id in ids.into_iter().map(Position::stored) {
-            let earlier = self
-                .held_chunks
-                .as_mut()
-                .map(|it| it.take_earlier(id, consumer, &self.pending_acks));
-            for at in earlier.into_iter().flatten().chain([id]) {
-                if let Some(held) = self.pending_acks.take(at, consumer) {
-                    recall::reject(self, at, held);
-                }
-            }
-        }
     }
 }

@@ -311,7 +311,7 @@ impl Subscription {
             to = Position::LATEST;
         }
         compacted.deferred.forget(log.commits, log.state, to);
-        self.read = self.read.max(self.view_mark_delete(log.state));
+        self.read_past(self.view_mark_delete(log.state));
         self.compacted = Some(compacted);
         waits
     }

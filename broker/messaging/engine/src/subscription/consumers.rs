@@ -9,9 +9,9 @@ mod picking;
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
-use super::chunks::{Chunk, UnfinishedChunkCount};
 use super::cumulative::CumulativeAcks;
 use super::permits::{ConsumerPermitBalance, Permits};
+use crate::base::chunk::{Chunk, UnfinishedChunkCount};
 use crate::base::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
 use crate::base::meter::{EntryRateMeter, EventRateMeter, FirstAndLastEventTimes};
 use crate::base::time::Now;

@@ -3,8 +3,8 @@
 use vela_codec::entry::Entry;
 use vela_codec::hot::{MetadataView, entry_hash_min};
 
-use super::chunks::Chunk;
 use super::sticky::key_hash;
+use crate::base::chunk::Chunk;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use vela_log::sorted::REMOVED;

@@ -1,17 +1,23 @@
-//! Keeps a cumulative acknowledgment from passing messages that are due again.
+//! Keeps a cumulative acknowledgment from passing messages that are due again, or are not complete.
 //!
 //! After an abort, a client goes on with the later messages in its receiver queue. So a consumer may
 //! not acknowledge beyond what a transaction has acknowledged, until that has taken effect, or the
 //! consumer has emptied its queue by requesting redelivery or by subscribing again.
 
-use vela_log::TopicState;
 use vela_log::transactions::TxnId;
+use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
 use super::Subscription;
+use super::ack::whole_entry;
 use super::reservations::takes_any;
 use crate::base::keys::ConsumerKey;
+use crate::base::time::Now;
 use crate::message::{AckedId, StaticServerError};
+
+/// Maximum number of entries that a cumulative acknowledgment acknowledges individually, because
+/// they follow a chunk that it spares. The others wait for the next one.
+const SINGLY_MAX: usize = 8192;
 
 const PASSES_UNCOMMITTED: StaticServerError = (
     ServerError::TransactionConflict,
@@ -87,6 +93,30 @@ pub(super) fn admit(
         _ => own.limit = None,
     }
     Ok(())
+}
+
+/// Returns the first chunk before `id` whose message the application receives after the entry
+/// `named`, if there is one. The other entries from there to `id` are then added to `singly`.
+#[inline]
+pub(super) fn spare_chunks(
+    sub: &Subscription,
+    state: &TopicState,
+    (id, named): (&AckedId, Position),
+    now: Now,
+    singly: &mut Vec<AckedId>,
+) -> Option<Position> {
+    let (chunks, acks) = (sub.entries.chunks()?, sub.acks(state));
+    let is_spared = |at: &Position| !acks.is_acked(*at) && chunks.ends_after(*at, named, now.ms);
+    let first = chunks.through(id.position).find(is_spared)?;
+    let next = |at: &Position| acks.next_unacked(&state.ledgers, *at);
+    let between = std::iter::successors(next(&first), next).take_while(|at| *at < id.position);
+    let others = between.take(SINGLY_MAX).filter(|at| !is_spared(at));
+    singly.extend(others.map(whole_entry));
+    singly.extend((!is_spared(&id.position)).then(|| AckedId {
+        position: id.position,
+        ack_set: id.ack_set.clone(),
+    }));
+    Some(first)
 }
 
 /// Records that an abort has made `id`, which was acknowledged individually, due again on an

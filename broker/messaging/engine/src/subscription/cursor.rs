@@ -98,7 +98,7 @@ impl Subscription {
             }
         }
         self.selection.iter_mut().for_each(|it| it.forget_retries());
-        self.masked = None;
+        self.entries.unmask();
         self.rewind(to);
     }
 
@@ -141,7 +141,9 @@ impl Subscription {
     ) {
         self.move_cursor(log, to);
         self.release_passed(log, now);
-        self.delayed.remove_through(self.mark_delete(log.state));
+        self.entries
+            .delayed
+            .remove_through(self.mark_delete(log.state));
         self.unblock(cx, None);
     }
 
@@ -151,18 +153,11 @@ impl Subscription {
         self.acks(log.state).backlog(ledgers, log.confirmed)
     }
 
-    /// Drops the pending and replay entries that the mark-delete position has passed. Entries that wait elsewhere are
-    /// found to be acknowledged when dispatch reaches them.
+    /// Drops the entries in flight that the mark-delete position has passed.
     pub(super) fn release_passed(&mut self, log: &TopicLogView<'_>, now: Now) {
         let done = self.mark_delete(log.state);
         self.advanced.note(now.ms);
-        self.read = self.read.max(self.view_mark_delete(log.state));
-        for held in self.pending_acks.take_through(done) {
-            self.dispatcher.released(held.owner, held.slot);
-        }
-        let next = Position::new(done.ledger, done.entry.saturating_add(1));
-        if self.replay.first().is_some_and(|at| *at < next) {
-            self.replay = self.replay.split_off(&next);
-        }
+        self.read_past(self.view_mark_delete(log.state));
+        self.entries.acknowledge_through(done);
     }
 }

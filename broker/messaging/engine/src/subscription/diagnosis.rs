@@ -96,7 +96,7 @@ impl Subscription {
             unreadable: self.unreadable.filter(|at| !acks.is_acked(*at)),
             paused: next
                 .is_some_and(|next| next <= confirmed && next > self.memory.reads_through())
-                || (self.memory.holds_due() && self.delayed.due() > 0),
+                || (self.memory.holds_due() && self.entries.delayed.due() > 0),
         }
     }
 
@@ -144,7 +144,7 @@ impl Subscription {
         // While a consumer's pending entries are being requeued, the consumer that holds the
         // blocked Key_Shared keys may already have left.
         let keys = self
-            .dispatcher
+            .entries
             .keys()
             .filter(|_| !super::recall::is_in_progress(self));
         if let Some(holder) = keys.and_then(|keys| keys.blocker()) {
@@ -181,7 +181,12 @@ impl Subscription {
                 0,
             ));
         }
-        if let Some(until_ms) = self.delayed.next_time().filter(|_| backlog.delayed > 0) {
+        if let Some(until_ms) = self
+            .entries
+            .delayed
+            .next_time()
+            .filter(|_| backlog.delayed > 0)
+        {
             let entries = backlog.delayed;
             return Some(WaitDiagnosis::new(
                 WaitReason::Delayed { entries, until_ms },
@@ -243,7 +248,7 @@ impl Subscription {
     ) -> Option<(WaitReason, LimitUsage)> {
         if self.blocked {
             let limit = self.max_unacked_per_subscription(cx);
-            let usage = LimitUsage::messages(self.pending_acks.unacked(), limit);
+            let usage = LimitUsage::messages(self.entries.held().unacked(), limit);
             return Some((WaitReason::SubscriptionUnacked, usage));
         }
         if self.stopped {
@@ -319,7 +324,7 @@ impl Subscription {
         }
         if consumer.is_blocked() {
             let limit = self.max_unacked_per_consumer(cx);
-            let usage = LimitUsage::messages(self.pending_acks.unacked_of(key), limit);
+            let usage = LimitUsage::messages(self.entries.held().unacked_of(key), limit);
             return Some(WaitDiagnosis::since(WaitReason::ConsumerUnacked, since, now).with(usage));
         }
         let (unwritten, window) = consumer.window();

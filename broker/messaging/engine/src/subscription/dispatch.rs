@@ -13,15 +13,16 @@ mod skipping;
 use bytes::Bytes;
 
 pub(crate) use self::outgoing::{MessageIdAndRetryCount, OutgoingEntry, prepare};
-use super::chunks::Chunk;
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::{EntryContentKind, content};
 use super::delayed::{self, DelayedDeliveryConfig};
 use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
+use super::entries::{Delivery, masked};
 use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
 use super::unacked::PerCoreUnackedCounter;
-use super::{Subscription, TopicLogView, held_chunks, masked};
+use super::{Subscription, TopicLogView};
+use crate::base::chunk::Chunk;
 use crate::base::keys::{ConsumerKey, SubscriptionKey, TopicKey};
 use crate::base::lapses::DroppedGuaranteeReason;
 use crate::base::time::Now;
@@ -29,7 +30,7 @@ use crate::commit::catch_up::STRIDE;
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::message::{DispatchedEntry, SessionMessage};
-use vela_log::{AckedId, Position};
+use vela_log::{AckedId, CursorRole, Position};
 
 /// Maximum number of entries that one subscription dispatches before yielding to other subscriptions.
 pub(super) const TURN_ENTRIES: usize = 4096;
@@ -114,7 +115,7 @@ impl Subscription {
             self.defer_hidden(&mut log, &mut hidden);
             acknowledge_hidden(&mut log, self, &hidden);
         }
-        again |= !self.delayed.is_empty() && delayed::end_pass(&mut log, self, &rule, now);
+        again |= !self.entries.delayed.is_empty() && delayed::end_pass(&mut log, self, &rule, now);
         if self.unreadable.is_some() && !log.commits.readers.contains(&key.0) {
             self.unreadable = None;
         }
@@ -170,14 +171,14 @@ struct DispatchContext<'a, 'l> {
 impl DispatchContext<'_, '_> {
     /// Runs the pass. Returns `true` if it yielded with work remaining.
     fn dispatch(&mut self, cx: &mut EngineContext, now: Now) -> bool {
-        if !self.sub.delayed.is_empty() {
+        if !self.sub.entries.delayed.is_empty() {
             cx.work += delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
         }
         cx.work += VISIT_WORK;
         let sub = &mut *self.sub;
-        if sub.dispatcher.keys().is_some() {
+        if sub.entries.keys().is_some() {
             let mark_delete = sub.acks(self.log.state).mark_delete();
-            sub.dispatcher
+            sub.entries
                 .begin_pass(&sub.consumers, mark_delete, &cx.settings);
         }
         let more = match self.sub.selection {
@@ -246,14 +247,10 @@ impl DispatchContext<'_, '_> {
                     if SELECTS && let Some(selection) = &mut self.sub.selection {
                         let (dispatcher, who) =
                             (&self.sub.dispatcher, &self.sub.consumers[consumer]);
-                        label = selection.sent(position, dispatcher, consumer, who, chosen.permits);
+                        let (entries, to) = (&mut self.sub.entries, (consumer, who));
+                        label = selection.sent(entries, position, dispatcher, to, chosen.permits);
                         label.id =
                             ordered_ids::for_consumer(self.sub, self.log.state, consumer, label.id);
-                    }
-                    if self.sub.dispatcher.sent(&candidate, consumer) {
-                        let who = format_args!("{} of {}", self.sub.name, self.log.state.name);
-                        let reason = DroppedGuaranteeReason::ChunkedMessages;
-                        cx.counters.lapses.report(reason, who, now);
                     }
                     let bytes = chosen.data.len() + ENTRY_COST;
                     if !self.send(cx, consumer, &candidate, (chosen, label), now) {
@@ -261,8 +258,12 @@ impl DispatchContext<'_, '_> {
                             .release(self.sub.consumers[consumer].outlet, bytes);
                     }
                 }
-                DispatchDecision::Aside if source == DispatchedEntrySource::Aside => {}
-                DispatchDecision::Aside => self.taken(position, source),
+                DispatchDecision::Park(parking) => {
+                    if source != DispatchedEntrySource::Aside {
+                        self.taken(position, source);
+                    }
+                    self.sub.entries.park(&candidate, parking);
+                }
                 DispatchDecision::Nobody => return false,
             }
         }
@@ -282,7 +283,7 @@ impl DispatchContext<'_, '_> {
             return choice::choose(sub, cx, self.log.state, candidate, chosen, self.overtakes);
         }
         let consumers = &mut sub.consumers;
-        Some(sub.dispatcher.choose(consumers, candidate, &cx.settings))
+        Some((sub.dispatcher).choose(&sub.entries, consumers, candidate, &cx.settings))
     }
 
     /// Charges an entry to the memory pool that all connections share for unwritten output. Returns `false` if the consumer must wait for
@@ -420,36 +421,35 @@ impl DispatchContext<'_, '_> {
         let (position, count, permits) = (candidate.position, chosen.count, chosen.permits);
         let tracks = self.sub.dispatcher.tracks_pending();
         let sub = &mut *self.sub;
-        let slot = sub.dispatcher.slot(candidate);
         if !understands(&sub.consumers[index], chosen.batch) {
             // The consumer still receives the entries before this one.
             self.run.send(cx, &mut sub.consumers, now);
             sub.disconnect(cx, index);
             // The entry goes to one of the remaining consumers.
             if tracks {
-                sub.put_back(position, slot);
+                sub.entries.refuse(candidate);
             }
             return false;
         }
         let mut unacked = 0;
         if tracks {
-            let mut admitted = sub
-                .pending_acks
-                .admit(position, index, permits, count, slot);
-            if admitted.is_none() && id.is_excerpt() {
-                admitted = sub.pending_acks.add_holder(position, index, permits.get());
-            }
-            // `None` means that another consumer holds the entry. It is redelivered if that consumer releases it.
-            let Some(now) = admitted else { return false };
+            let delivery = Delivery {
+                consumer: index,
+                permits,
+                batch: count,
+                is_part: id.is_excerpt(),
+            };
+            let Some(now) = sub.entries.hold(candidate, delivery) else {
+                return false;
+            };
             unacked = now;
         }
-        if !sub.dispatcher.admit(index, slot, candidate.chunk) {
-            sub.pending_acks.take(position, index);
-            sub.put_back(position, slot);
-            return false;
-        }
-        if let Some(chunk) = candidate.chunk {
-            held_chunks::note_sent(sub, index, position, chunk, now);
+        if let Some(chunk) = candidate.chunk
+            && note_chunk(sub, index, (position, chunk), now)
+        {
+            let who = format_args!("{} of {}", sub.name, self.log.state.name);
+            let reason = DroppedGuaranteeReason::ChunkedMessages;
+            cx.counters.lapses.report(reason, who, now);
         }
         sub.charge(index, permits, chosen.sent_count, chosen.data.len());
         let delivery = DispatchedEntry {
@@ -474,6 +474,18 @@ impl DispatchContext<'_, '_> {
         }
         true
     }
+}
+
+/// Records that a chunk was sent. Returns `true` if another chunked message was forgotten for it.
+#[cold]
+fn note_chunk(sub: &mut Subscription, to: ConsumerKey, chunk: (Position, Chunk), now: Now) -> bool {
+    sub.consumers[to].sent_chunks.add(1, now.ms);
+    sub.consumers.note_chunk(to, chunk.1);
+    // A replicator acknowledges chunk by chunk, and a reader may acknowledge nothing.
+    let is_unit = sub.dispatcher.tracks_pending()
+        || sub.selection.is_some()
+        || (sub.role == CursorRole::Durable && !sub.reads_compacted());
+    is_unit && sub.entries.note_chunk(chunk, to, Some(now.ms))
 }
 
 /// Consecutive deliveries to one consumer, which are already charged to it. They share one lookup

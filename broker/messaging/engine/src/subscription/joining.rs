@@ -5,6 +5,7 @@ use vela_proto::ServerError;
 use super::Subscription;
 use super::consumers::Consumer;
 use super::dispatcher::Dispatcher;
+use super::key_shared::KeySharedDispatcher;
 use super::sticky::HashSlotAssignmentError;
 use crate::base::client::{ClientSessionRef, ProducerOrConsumerRef, SubType};
 use crate::base::error_code;
@@ -81,7 +82,8 @@ impl Subscription {
                 format!("{named} is Key_Shared {is} while consumers are connected, not {asked}");
             return ConsumerAdmissionResult::Refused(ServerError::ConsumerBusy, text);
         }
-        if let Err(refused) = self.dispatcher.check(open) {
+        let keys = self.entries.keys();
+        if let Some(Err(refused)) = keys.map(|it| it.check(open.key_shared.as_ref())) {
             let holder = match refused {
                 HashSlotAssignmentError::Taken { holder, .. } => {
                     Some(&self.consumers[ConsumerKey::new(holder)])
@@ -102,6 +104,11 @@ impl Subscription {
         ConsumerAdmissionResult::Granted
     }
 
+    /// Counts the time without consumers anew, if the subscription has none.
+    pub(crate) fn renew_idleness(&mut self, now: Now) {
+        self.idle_since = self.idle_since.map(|_| now.ms);
+    }
+
     /// Adds a consumer that was [admitted](Self::admission).
     pub(crate) fn join(
         &mut self,
@@ -114,9 +121,11 @@ impl Subscription {
         let (outlet, settings) = (cx.output.join(client.session, &open.topic), &cx.settings);
         let keyed = open.sub_type == SubType::KeyShared;
         if self.consumers.is_empty() && (keyed || self.sub_type() != open.sub_type) {
+            let keys = keyed.then(|| KeySharedDispatcher::new(open.key_shared.as_ref(), settings));
+            self.entries.route_by(keys);
             self.dispatcher = dispatcher;
         }
-        self.orphaned_until = None;
+        (self.orphaned_until, self.unloaded_reader) = (None, None);
         self.idle_since = None;
         self.reader_acknowledges = open.reader_acknowledges;
         let consumer = self
@@ -124,6 +133,7 @@ impl Subscription {
             .add(Consumer::new(client, outlet, open, now.wall_ms));
         let (topic, partition) = (open.topic.as_str(), open.topic.partition());
         let newcomer = &self.consumers[consumer];
+        self.entries.join(consumer, &newcomer.name, open);
         self.dispatcher
             .joined(consumer, newcomer, open, topic, partition, settings);
         consumer

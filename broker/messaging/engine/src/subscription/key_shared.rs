@@ -7,16 +7,16 @@
 
 use std::collections::BTreeMap;
 
-use super::chunks::Chunk;
 use super::consumers::{Consumer, ConsumerSet};
-use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
+use super::dispatcher::{DispatchDecision, EntryDispatchKeys, Parking};
+use super::entries::PendingAckEntry;
 use super::leftovers::DeferredDropQueue;
 use super::memory::POSITION_BYTES;
-use super::pending_acks::PendingAckEntry;
 use super::sticky::{
     ConsumerIndex, DrainingHashStats, HashSlot, HashSlotAssignmentError, HashSlotAssignmentMode,
     HashSlotAssignmentPolicy, KeySharedDispatchDecision, KeyToConsumerRouter, StickyKeySelector,
 };
+use crate::base::chunk::Chunk;
 use crate::base::keys::{ConsumerKey, SlabKey};
 use crate::context::settings::Settings;
 use crate::message::KeySharedMeta;
@@ -73,7 +73,7 @@ fn consumer(member: ConsumerIndex) -> ConsumerKey {
 }
 
 /// The Key_Shared policy that a consumer asks for.
-fn policy(meta: Option<&KeySharedMeta>) -> HashSlotAssignmentPolicy {
+pub(super) fn policy(meta: Option<&KeySharedMeta>) -> HashSlotAssignmentPolicy {
     match meta {
         None => HashSlotAssignmentPolicy::default(),
         Some(meta) => HashSlotAssignmentPolicy {
@@ -106,12 +106,6 @@ impl KeySharedDispatcher {
             keys: KeyToConsumerRouter::new(selector, !policy.allow_out_of_order),
             look_ahead: 0,
         }
-    }
-
-    /// The Key_Shared policy that all consumers of the subscription share.
-    #[inline]
-    pub(crate) fn policy(&self) -> HashSlotAssignmentPolicy {
-        self.policy
     }
 
     /// Collects the statistics. Scans every hash slot that has pending entries.
@@ -147,13 +141,8 @@ impl KeySharedDispatcher {
         self.keys.check(ranges(meta))
     }
 
-    pub(crate) fn joined(
-        &mut self,
-        index: ConsumerKey,
-        consumer: &Consumer,
-        meta: Option<&KeySharedMeta>,
-    ) {
-        self.keys.join(member(index), &consumer.name, ranges(meta));
+    pub(crate) fn joined(&mut self, index: ConsumerKey, name: &str, meta: Option<&KeySharedMeta>) {
+        self.keys.join(member(index), name, ranges(meta));
     }
 
     /// Removes a consumer. The keys of its pending entries drain until those are released.
@@ -211,10 +200,10 @@ impl KeySharedDispatcher {
         self.keys.slot(candidate.key_hash)
     }
 
-    /// Chooses the consumer for a waiting or new entry. A new entry that cannot be delivered starts to wait.
+    /// Chooses the consumer for a waiting or new entry.
     #[inline(always)]
     pub(crate) fn choose(
-        &mut self,
+        &self,
         consumers: &ConsumerSet,
         candidate: &EntryDispatchKeys,
     ) -> DispatchDecision {
@@ -227,7 +216,7 @@ impl KeySharedDispatcher {
             let to = self.keys.first_of_line(candidate.position);
             return match to.filter(|index| available(*index)) {
                 Some(index) => DispatchDecision::Send(consumer(index)),
-                None => DispatchDecision::Aside,
+                None => DispatchDecision::Park(Parking::Key),
             };
         }
         let slot = self.slot(candidate);
@@ -235,10 +224,7 @@ impl KeySharedDispatcher {
             KeySharedDispatchDecision::To(index) if available(index) => {
                 DispatchDecision::Send(consumer(index))
             }
-            _ => {
-                self.keys.wait(candidate.position, slot);
-                DispatchDecision::Aside
-            }
+            _ => DispatchDecision::Park(Parking::Key),
         }
     }
 

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use vela_log::{Position, TopicState};
 
 use super::Subscription;
-use super::chunks::Chunk;
 use super::dispatcher::EntryDispatchKeys;
+use super::entries::EntryTable;
 use super::memory::POSITION_BYTES;
 use super::redeliveries::RedeliveryCause;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
@@ -53,7 +53,6 @@ impl PoisonEntryProbeState {
 struct PoisonEntryDeliveryRecord {
     serial: u64,
     sent_ms: u64,
-    chunk: Option<Chunk>,
     /// The number of [`TRIAL_MS`] periods by which the entry's trials are extended.
     extension: u8,
 }
@@ -103,21 +102,23 @@ impl PoisonEntryDetector {
 
     /// Returns the entries of the first delivered message among `held` that is suspected of
     /// crashing consumers. The consumer may have only prefetched the later ones.
-    fn first_message(&self, held: &[Position]) -> Vec<Position> {
+    fn first_message(&self, entries: &EntryTable, held: &[Position]) -> Vec<Position> {
         let suspects = held
             .iter()
             .filter_map(|at| Some((*at, self.suspects.get(at)?)));
-        let Some((_, first)) = suspects.clone().min_by_key(|it| it.1.serial) else {
+        let message = |at| {
+            entries
+                .chunks()
+                .and_then(|it| it.message_of(at))
+                .unwrap_or(at)
+        };
+        let Some((at, first)) = suspects.clone().min_by_key(|it| it.1.serial) else {
             return Vec::new();
         };
-        let belongs = |it: &PoisonEntryDeliveryRecord| {
-            it.serial == first.serial
-                || it
-                    .chunk
-                    .zip(first.chunk)
-                    .is_some_and(|(a, b)| a.has_message_of(b))
+        let belongs = |it: &(Position, &PoisonEntryDeliveryRecord)| {
+            it.1.serial == first.serial || message(it.0) == message(at)
         };
-        suspects.filter(|it| belongs(it.1)).map(|it| it.0).collect()
+        suspects.filter(belongs).map(|it| it.0).collect()
     }
 
     /// Makes the next trial of a message twice as long as its consumer has held it.
@@ -145,7 +146,7 @@ pub(crate) fn note(
     counts: bool,
     now_ms: u64,
 ) {
-    let held = sub.pending_acks.oldest_of(consumer, SUSPECTS_EACH + 1);
+    let held = sub.entries.held().oldest_of(consumer, SUSPECTS_EACH + 1);
     let (Some(&first), passed) = (held.first(), sub.mark_delete(state)) else {
         return;
     };
@@ -159,7 +160,7 @@ pub(crate) fn note(
         return;
     }
     let trial = losses.trials.remove(&consumer);
-    let message = losses.first_message(&held);
+    let message = losses.first_message(&sub.entries, &held);
     let has_all_chunks = message == held && trial.is_some_and(|it| Some(&it.entry) == held.last());
     if held.len() == 1 || has_all_chunks {
         held.iter()
@@ -196,7 +197,7 @@ pub(super) fn tries_suspect(
         return false;
     };
     losses.deliveries += 1;
-    (suspect.serial, suspect.sent_ms, suspect.chunk) = (losses.deliveries, now_ms, entry.chunk);
+    (suspect.serial, suspect.sent_ms) = (losses.deliveries, now_ms);
     let is_trial = entry.chunk.is_none_or(|it| it.is_last());
     losses.trials.extend(is_trial.then_some((
         consumer,
@@ -213,7 +214,7 @@ pub(super) fn tries_suspect(
 #[inline]
 pub(super) fn holds_suspect(sub: &Subscription, consumer: ConsumerKey) -> bool {
     let held = sub.losses.as_ref().and_then(|it| {
-        sub.pending_acks.held_by(
+        sub.entries.held().held_by(
             it.trials.get(&consumer).filter(|it| !it.is_over())?.entry,
             consumer,
         )

@@ -82,7 +82,6 @@ pub(crate) struct SubscriptionMemoryState {
     /// next memory measurement.
     credit: usize,
     has_timer: bool,
-    has_sent_chunks: bool,
     /// Collections waiting to be freed; each memory measurement frees a part.
     pub(super) leftovers: DeferredDropQueue,
 }
@@ -96,7 +95,6 @@ impl Default for SubscriptionMemoryState {
             reads_through: Position::LATEST,
             credit: 0,
             has_timer: false,
-            has_sent_chunks: false,
             leftovers: DeferredDropQueue::default(),
         }
     }
@@ -108,13 +106,6 @@ impl SubscriptionMemoryState {
     #[inline]
     pub(super) fn note(&mut self, work: usize) {
         self.credit = self.credit.saturating_sub(work);
-    }
-
-    /// Records that a chunk was sent, which exempts the subscription from the pending entry limit
-    /// [`SMALL_WINDOW`]. Clients acknowledge no chunk before the last one, so that limit could
-    /// stall the subscription forever.
-    pub(super) fn note_chunk(&mut self) {
-        self.has_sent_chunks = true;
     }
 
     /// Whether it is time to [`measure`] the subscription's memory again.
@@ -220,11 +211,11 @@ fn promised_bytes(sub: &Subscription, topic: &TopicName, in_flight: usize) -> us
     let whole = match sub.dispatcher {
         _ if sub.consumers.is_empty() || topic.domain() == TopicDomain::NonPersistent => 0,
         Dispatcher::Single { .. } => 0,
-        Dispatcher::Shared(_) => SHARED_PROMISE,
+        Dispatcher::Shared => SHARED_PROMISE,
         Dispatcher::KeyShared(_) => KEY_SHARED_PROMISE,
     };
-    let first = usize::from(sub.pending_acks.is_allocated()) * FIRST_DELIVERY;
-    whole.saturating_sub(first + in_flight + sub.dispatcher.kept_bytes())
+    let first = usize::from(sub.entries.held().is_allocated()) * FIRST_DELIVERY;
+    whole.saturating_sub(first + in_flight + sub.entries.bytes().1)
 }
 
 /// Returns the bytes of state for in-flight entries and for waiting entries. Also frees part of the
@@ -232,16 +223,11 @@ fn promised_bytes(sub: &Subscription, topic: &TopicName, in_flight: usize) -> us
 #[inline]
 fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
     let Subscription {
-        pending_acks,
-        dispatcher,
+        entries,
         uncounted,
-        replay,
-        delayed,
         memory,
         compacted,
         losses,
-        masked,
-        held_chunks,
         selection,
         // These fields are charged as acknowledgment state.
         cursor: _,
@@ -254,6 +240,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         waiting: _,
         // These fields are small and count as part of the subscription's fixed cost.
         role: _,
+        dispatcher: _,
         has_ignored_selector: _,
         reserver: _,
         read: _,
@@ -275,6 +262,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         expired: _,
         oldest: _,
         orphaned_until: _,
+        unloaded_reader: _,
         idle_since: _,
         awaits_mark: _,
         reader_acknowledges: _,
@@ -282,21 +270,15 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         whole_message: _,
         replicator: _,
     } = sub;
-    held_chunks.take_if(|_| pending_acks.unacked() == 0);
+    let (in_flight, tables) = entries.bytes();
     let (selected, selectors) = selection.as_ref().map_or((0, 0), |it| it.bytes());
-    let in_flight = pending_acks.bytes()
-        + selected
-        + (held_chunks.as_mut()).map_or(0, |it| it.measure(pending_acks))
-        + dispatcher.bytes()
-        + uncounted.bytes()
-        + replay.len() * POSITION_BYTES;
+    let in_flight = in_flight + selected + uncounted.bytes();
     // Pausing dispatch would not free these waiting entries, and each kind has its own limit.
-    let waiting = delayed.charged_bytes()
+    let waiting = entries.delayed.charged_bytes()
         + memory.leftovers.free_some() * POSITION_BYTES
-        + dispatcher.kept_bytes()
+        + tables
         + selectors
         + losses.as_ref().map_or(0, |it| it.bytes())
-        + masked.as_ref().map_or(0, |it| it.bytes())
         + compacted.as_ref().map_or(0, |it| it.bytes());
     (in_flight, waiting)
 }
@@ -314,12 +296,23 @@ pub(crate) fn measure(
     sub.selection
         .iter_mut()
         .for_each(|it| it.remove_through(passed));
-    sub.masked
-        .iter_mut()
-        .for_each(|it| it.remove_through(passed));
+    sub.entries.forget_through(passed);
     let is_pressed = is_pressed(account) && sub.dispatcher.tracks_pending();
-    if is_pressed && let Dispatcher::KeyShared(keys) = &mut sub.dispatcher {
-        keys.shrink_tables();
+    if is_pressed {
+        sub.entries.shrink_tables();
+    }
+    // An Exclusive or Failover subscription does not depend on these records, and a pause could
+    // keep it from completing a message.
+    if !sub.dispatcher.tracks_pending()
+        && let Some(it) = &sub.memory.charges
+        && is_too_much(
+            account,
+            Kind::Deliveries,
+            &it.deliveries,
+            sub.entries.bytes().0,
+        )
+    {
+        sub.entries.forget_chunks(&mut sub.memory.leftovers);
     }
     let (in_flight, waiting) = delivery_bytes(sub);
     let promised = promised_bytes(sub, topic, in_flight);
@@ -347,10 +340,12 @@ pub(crate) fn measure(
         }
     }
     let is_slowed = is_pressed && is_slowed(account, topic);
+    // Clients acknowledge no chunk before the last one, so the small window could stall them.
     if is_slowed
-        && !sub.memory.has_sent_chunks
+        && sub.entries.chunks().is_none_or(|it| it.is_empty())
         && sub
-            .pending_acks
+            .entries
+            .held()
             .pending_entries()
             .nth(SMALL_WINDOW - 1)
             .is_some()
@@ -358,7 +353,7 @@ pub(crate) fn measure(
         through = Position::EARLIEST;
     }
     sub.memory.pass_entries = if is_slowed { SHORT_PASS } else { TURN_ENTRIES };
-    let awaits_first = promised > 0 && !sub.pending_acks.is_allocated();
+    let awaits_first = promised > 0 && !sub.entries.held().is_allocated();
     let is_watched =
         is_pressed || awaits_first || cursor > WATCHED_BYTES || through != Position::LATEST;
     sub.memory.credit = if is_watched { 0 } else { MEASURE_EVERY };

@@ -1,7 +1,6 @@
 //! Subscriptions: a cursor, its consumers, and the entries that are in flight to them.
 
 pub(crate) mod ack;
-pub(crate) mod chunks;
 mod compacted;
 pub(crate) mod consumers;
 pub(crate) mod content;
@@ -12,14 +11,12 @@ pub(crate) mod delayed;
 mod diagnosis;
 pub(crate) mod dispatch;
 pub(crate) mod dispatcher;
-mod held_chunks;
+pub(crate) mod entries;
 pub(crate) mod joining;
 pub(crate) mod key_shared;
 mod leftovers;
 pub(crate) mod losses;
-mod masked;
 pub(crate) mod memory;
-pub(crate) mod pending_acks;
 pub(crate) mod permits;
 pub(crate) mod recall;
 pub(crate) mod redeliveries;
@@ -36,17 +33,13 @@ pub(crate) mod waiting;
 
 pub(crate) use self::dispatch::{ENTRY_COST, prepare};
 
-use std::collections::BTreeSet;
-
 use self::compacted::CompactedReadState;
 use self::consumers::{Consumer, ConsumerSet};
-use self::delayed::DelayedDeliveryTracker;
 use self::dispatcher::Dispatcher;
+use self::entries::{EntryState, EntryTable};
 use self::memory::SubscriptionMemoryState;
-use self::pending_acks::{PendingAckRequeueReason, PendingAcks};
 use self::redeliveries::PendingRedeliveryCounts;
 use self::replicator::Replicator;
-use self::sticky::HashSlot;
 use self::throttle::DispatchThrottleState;
 use crate::base::keys::ConsumerKey;
 use crate::base::meter::{EventRateMeter, FirstAndLastEventTimes};
@@ -89,16 +82,9 @@ pub(crate) struct Subscription {
     /// The dispatcher, whose type is set by the first consumer.
     pub(crate) dispatcher: Dispatcher,
     pub(crate) consumers: ConsumerSet,
-    /// The delivered but unacknowledged entries. Used only by Shared and Key_Shared subscriptions.
-    pub(crate) pending_acks: PendingAcks,
-    held_chunks: Option<Box<held_chunks::UnackedMessageChunks>>,
+    pub(crate) entries: EntryTable,
     /// The read position: the last entry that was dispatched for the first time.
-    pub(crate) read: Position,
-    /// Entries to redeliver. The limits on pending acks bound them too, because no new entry is read while there are
-    /// any.
-    pub(crate) replay: BTreeSet<Position>,
-    /// Entries that wait for their delivery time.
-    pub(crate) delayed: DelayedDeliveryTracker,
+    read: Position,
     pub(crate) uncounted: PendingRedeliveryCounts,
     pub(crate) memory: SubscriptionMemoryState,
     hint: SequentialReadHint,
@@ -122,14 +108,14 @@ pub(crate) struct Subscription {
     pub(crate) stopped: bool,
     /// The number of this subscription's unacknowledged messages that is included in the core's
     /// total for `maxUnackedMessagesPerBroker`.
-    pub(crate) counted: u64,
+    counted: u64,
     /// Messages and bytes that were sent to consumers that have left.
     pub(crate) sent_to_departed: (u64, u64),
     /// A seek is in progress.
     pub(crate) resetting: bool,
     /// The consumer that asked for the seek. The seek's completion must not apply to another
     /// subscription that reuses this one's handle.
-    pub(crate) reset_for: Option<ProducerConsumerKey>,
+    reset_for: Option<ProducerConsumerKey>,
     /// Consumers that arrived during a seek.
     pub(crate) waiting: Vec<(ProducerOrConsumerRef, Box<OpenConsumer>)>,
     /// Messages of a non-persistent topic that no consumer could take.
@@ -144,6 +130,8 @@ pub(crate) struct Subscription {
     pub(crate) oldest: (Position, u64),
     /// A non-durable subscription whose consumers were closed by a seek is deleted at this time, unless one reconnects.
     pub(crate) orphaned_until: Option<u64>,
+    /// The hash of the consumer name of a reader that an unload has closed, until it reconnects.
+    pub(crate) unloaded_reader: Option<u32>,
     /// Since when the subscription is known to have no consumer, in monotonic milliseconds.
     pub(crate) idle_since: Option<u64>,
     /// Whether the metadata store's record that this subscription has fully consumed a sealed
@@ -161,8 +149,6 @@ pub(crate) struct Subscription {
     /// Tracks the entries that were pending at consumers whose connections were lost, to detect
     /// messages that crash consumers.
     pub(crate) losses: Option<Box<losses::PoisonEntryDetector>>,
-    /// The batches that were delivered without the messages that a transaction had reserved.
-    masked: Option<Box<masked::MaskedBatches>>,
     /// The message selector state, created when the first selector appears.
     pub(crate) selection: Option<Box<selection::MessageSelectorState>>,
     /// Whether a warning about an ignored selector has been logged.
@@ -187,10 +173,8 @@ impl Subscription {
             own_properties: Vec::new(),
             dispatcher: Dispatcher::default(),
             consumers: ConsumerSet::default(),
-            pending_acks: PendingAcks::default(),
+            entries: EntryTable::default(),
             read: mark_delete,
-            replay: BTreeSet::new(),
-            delayed: DelayedDeliveryTracker::default(),
             uncounted: PendingRedeliveryCounts::default(),
             memory: SubscriptionMemoryState::default(),
             hint: SequentialReadHint::default(),
@@ -209,8 +193,6 @@ impl Subscription {
             awaits_acks: false,
             whole_message: Position::EARLIEST,
             losses: None,
-            masked: None,
-            held_chunks: None,
             selection: None,
             has_ignored_selector: false,
             reset_for: None,
@@ -221,6 +203,7 @@ impl Subscription {
             expired: EventRateMeter::default(),
             oldest: (Position::EARLIEST, 0),
             orphaned_until: None,
+            unloaded_reader: None,
             unreadable: None,
             idle_since: None,
             replicator: None,
@@ -234,6 +217,11 @@ impl Subscription {
     #[inline]
     pub(crate) fn is_replicator(&self) -> bool {
         self.replicator.is_some()
+    }
+
+    /// Whether consumers have selectors of their own, which divide batches among them.
+    fn is_divided(&self) -> bool {
+        self.selection.as_ref().is_some_and(|it| it.divides())
     }
 
     /// The target cluster, if the subscription is a replicator.
@@ -253,6 +241,7 @@ impl Subscription {
             own: _,
             own_properties: _,
             orphaned_until: _,
+            unloaded_reader: _,
             reset_for: _,
             // The topic's unload logic checks these fields itself, or saves them with the unloaded
             // topic.
@@ -264,7 +253,6 @@ impl Subscription {
             name: _,
             cursor: _,
             reserver: _,
-            delayed: _,
             compacted: _,
             view_position: _,
             max_unacked: _,
@@ -277,9 +265,8 @@ impl Subscription {
             oldest: _,
             // Dispatch state is rebuilt when the next consumer connects.
             dispatcher: _,
-            pending_acks: _,
+            entries: _,
             read: _,
-            replay: _,
             uncounted: _,
             memory: _,
             hint: _,
@@ -290,8 +277,6 @@ impl Subscription {
             awaits_acks: _,
             whole_message: _,
             losses: _,
-            masked: _,
-            held_chunks: _,
             selection: _,
             has_ignored_selector: _,
             counted: _,
@@ -299,18 +284,27 @@ impl Subscription {
         !roles::stored(*role) || *resetting || *awaits_mark || !waiting.is_empty()
     }
 
+    #[inline]
+    pub(crate) fn read_position(&self) -> Position {
+        self.read
+    }
+
+    /// Advances the read position, unless it is beyond `to`.
+    #[inline]
+    fn read_past(&mut self, to: Position) {
+        self.read = self.read.max(to);
+    }
+
     /// Restarts reading after the mark-delete position, with nothing in flight.
     pub(crate) fn rewind(&mut self, mark_delete: Position) {
         self.read = self.view_position.unwrap_or(mark_delete);
         let leftovers = &mut self.memory.leftovers;
-        leftovers.take(&mut self.replay);
-        self.delayed.clear(leftovers);
-        self.dispatcher.rewind(leftovers);
+        self.entries.rewind(leftovers);
+        self.dispatcher.end_pass();
         self.selection
             .iter_mut()
             .for_each(|it| it.rewind(leftovers));
         self.uncounted = PendingRedeliveryCounts::default();
-        self.pending_acks.clear();
         self.whole_message = Position::EARLIEST;
         self.blocked = false;
         if let Some(replicator) = &mut self.replicator {
@@ -337,27 +331,22 @@ impl Subscription {
         self.consumers[consumer].flowed.note(now_ms);
     }
 
-    /// Queues an entry for redelivery. Parts of its batch may still be pending at consumers with
-    /// selectors.
-    pub(crate) fn put_back(&mut self, position: Position, slot: HashSlot) {
-        if let Some(selection) = &mut self.selection {
-            selection.unqueue(position);
-        }
-        if !self.dispatcher.put_back(position, slot) {
-            self.replay.insert(position);
+    /// Returns where an entry of a Shared or Key_Shared subscription is.
+    fn state_of(&self, state: &TopicState, at: Position) -> EntryState {
+        match self.state_of_read(state, at) {
+            EntryState::Delayed if at > self.read => EntryState::Unread,
+            known => known,
         }
     }
 
-    /// Returns whether an entry is pending at a consumer or queued for delivery.
-    fn is_in_flight(&self, position: Position) -> bool {
-        self.pending_acks.get(position).is_some()
-            || self.replay.contains(&position)
-            || self.dispatcher.is_aside(position)
-            || self.delayed.is_due(position)
-            || self
-                .selection
-                .as_ref()
-                .is_some_and(|it| it.is_queued(position))
+    /// Returns where an entry is that dispatch has read before.
+    fn state_of_read(&self, state: &TopicState, at: Position) -> EntryState {
+        match self.entries.state(at) {
+            _ if self.acks(state).is_acked(at) => EntryState::Acknowledged,
+            Some(in_flight) => in_flight,
+            None if self.is_reserved(state, at) => EntryState::Reserved,
+            None => EntryState::Delayed,
+        }
     }
 
     /// Messages and bytes delivered since the topic was loaded, to its present consumers and to those that left.
@@ -378,11 +367,12 @@ impl Subscription {
         let gone = self.consumers.remove(index)?;
         self.sent_to_departed.0 += gone.sent.total();
         self.sent_to_departed.1 += gone.sent_bytes.total();
-        self.replay.extend(self.dispatcher.left(index));
+        self.dispatcher.left(index);
+        self.entries.leave(index);
         if let Some(selection) = &mut self.selection {
-            selection.leave(&gone, &mut self.memory.leftovers);
+            selection.leave(&gone, &mut self.entries, &mut self.memory.leftovers);
         }
-        recall::begin(self, index, PendingAckRequeueReason::Left);
+        recall::step(self);
         Some(gone)
     }
 
@@ -402,9 +392,7 @@ impl Subscription {
     pub(crate) fn unblock(&mut self, cx: &EngineContext, consumer: Option<ConsumerKey>) -> bool {
         let limit = self.max_unacked_per_subscription(cx);
         let mut freed = false;
-        if self.blocked
-            && (limit == 0 || held_chunks::acknowledgeable(self, None) < (limit / 2).max(1))
-        {
+        if self.blocked && (limit == 0 || self.entries.acknowledgeable(None) < (limit / 2).max(1)) {
             self.blocked = false;
             freed = true;
         }
@@ -412,7 +400,7 @@ impl Subscription {
         let who = match consumer {
             // A consumer that has left still owns its pending entries until they are requeued.
             Some(gone)
-                if self.pending_acks.has_recalls() && self.consumers.find(gone).is_none() =>
+                if self.entries.held().has_recalls() && self.consumers.find(gone).is_none() =>
             {
                 return freed;
             }
@@ -421,8 +409,8 @@ impl Subscription {
         };
         for consumer in who {
             let has_room = limit == 0
-                || self.pending_acks.unacked_of(consumer) <= limit / 2
-                || held_chunks::acknowledgeable(self, Some(consumer)) <= limit / 2;
+                || self.entries.held().unacked_of(consumer) <= limit / 2
+                || self.entries.acknowledgeable(Some(consumer)) <= limit / 2;
             if has_room && !losses::holds_suspect(self, consumer) {
                 freed |= self.consumers.unblock(consumer);
             }
@@ -449,14 +437,15 @@ impl Subscription {
             let next = self.acks(state).next_unacked(&state.ledgers, self.read);
             let reads = !self.blocked
                 && !self.stopped
-                && self.dispatcher.may_read_new()
-                && !self.delayed.holds_new();
+                && self.entries.may_read_new()
+                && !self.entries.delayed.holds_new();
             reads && next.is_some_and(|next| next <= confirmed.min(self.memory.reads_through()))
         };
-        let due = !self.blocked && !self.memory.holds_due() && self.delayed.due() > 0;
+        let due = !self.blocked && !self.memory.holds_due() && self.entries.delayed.due() > 0;
         let due = due || (!self.blocked && selection::heads(self, state).is_some());
-        let due = due && !self.stopped && self.dispatcher.may_read_new();
-        !self.replay.is_empty() || due || self.dispatcher.has_aside(&self.consumers) || new()
+        let due = due && !self.stopped && self.entries.may_read_new();
+        let is_parked = || self.entries.has_deliverable_parked(&self.consumers);
+        self.entries.first_returned().is_some() || due || is_parked() || new()
     }
 
     /// Whether dispatch only waits for new entries: a consumer is ready, nothing blocks reading, and everything was
@@ -466,37 +455,34 @@ impl Subscription {
             && !self.blocked
             && !self.stopped
             && self.dispatcher.is_ready(&self.consumers)
-            && self.dispatcher.may_read_new();
+            && self.entries.may_read_new();
         let next = || self.acks(state).next_unacked(&state.ledgers, self.read);
         reads && next().is_none_or(|next| next > confirmed)
     }
 
-    /// Checks that consumers, pending acks, replay set and delayed entries agree.
-    pub(crate) fn audit(&self) -> Result<(), String> {
+    /// Checks the consumers and the entry table, and that no entry that was read is missing from it.
+    pub(crate) fn audit(&self, state: &TopicState) -> Result<(), String> {
         self.consumers.audit()?;
-        self.pending_acks.audit()?;
-        let is_held_whole = |at: Position| {
-            self.pending_acks
-                .holders(at)
-                .any(|it| self.selection.is_none() || it.open == it.batch)
+        self.entries.audit(self.selection.is_some())?;
+        let (acks, ledgers) = (self.acks(state), &state.ledgers);
+        let Some(first) = acks.next_unacked(ledgers, acks.mark_delete()) else {
+            return Ok(());
         };
-        if let Some(held) = self.replay.iter().find(|at| is_held_whole(**at)) {
-            return Err(format!("{held} is held and to be replayed"));
+        if !self.dispatcher.tracks_pending()
+            || !self.entries.delayed.is_empty()
+            || acks.backlog(ledgers, self.read) == self.entries.held().entries_from(first) as u64
+        {
+            return Ok(());
         }
-        let mut queued = self.selection.iter().flat_map(|it| it.queued());
-        if let Some(twice) = queued.find(|at| is_held_whole(*at) || self.replay.contains(at)) {
-            return Err(format!("{twice} waits for a selector and is out"));
+        let is_lost = |at: &Position| {
+            self.state_of(state, *at) == EntryState::Delayed
+                && self.unreserved(state, *at).is_none()
+                && !(self.selection.iter()).any(|it| it.rejected().any(|it| it == *at))
+        };
+        let backlog = std::iter::successors(Some(first), |at| acks.next_unacked(ledgers, *at));
+        match backlog.take_while(|at| *at <= self.read).find(is_lost) {
+            Some(at) => Err(format!("{at} was read, and is nowhere")),
+            None => Ok(()),
         }
-        if let Some(keys) = self.dispatcher.keys() {
-            keys.audit(self.pending_acks.pending_entries())?;
-        }
-        // After a transaction abort, a delayed entry that is not due is also in the replay set
-        // until dispatch has read its delivery time.
-        self.delayed.audit(|at| {
-            self.pending_acks.get(at).is_some()
-                || (self.replay.contains(&at) && self.delayed.is_due(at))
-                || self.dispatcher.is_aside(at)
-        })?;
-        Ok(())
     }
 }

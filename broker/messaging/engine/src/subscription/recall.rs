@@ -10,8 +10,8 @@
 
 use vela_log::Position;
 
-use super::dispatcher::Dispatcher;
-use super::pending_acks::{PendingAckEntry, PendingAckRequeueReason};
+use super::entries::{PendingAckEntry, PendingAckRequeueReason};
+use super::losses::PoisonEntryDetector;
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView, redeliveries};
 use crate::base::keys::{ConsumerKey, TopicKey};
@@ -19,20 +19,27 @@ use crate::base::time::Now;
 use crate::commit::catch_up::STRIDE;
 use crate::context::EngineContext;
 
-/// Starts requeuing all pending entries of a consumer. Completes immediately if there are only a
-/// few. No redelivery count rises, because the consumer may have only prefetched any of them.
-pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: PendingAckRequeueReason) {
-    sub.pending_acks.recall(consumer, why);
-    step(sub);
+/// Returns the entries whose redelivery a consumer has requested; `None` means all of them. Only
+/// the counts of named entries rise, because the consumer may have only prefetched the others.
+pub(super) fn request(sub: &mut Subscription, consumer: ConsumerKey, ids: Option<Vec<Position>>) {
+    let Some(ids) = ids else {
+        (sub.entries).recall(consumer, PendingAckRequeueReason::Requested);
+        return step(sub);
+    };
+    let is_divided = sub.is_divided();
+    for id in ids {
+        sub.entries.take_back(id.stored(), consumer, |at, held| {
+            sub.uncounted.push(at, RedeliveryCause::Of(consumer));
+            acquit(&mut sub.losses, is_divided, at, held);
+        });
+    }
 }
 
 /// Whether dispatch has to wait for [`finish`], because requeuing pending entries, counting
 /// redeliveries or reassigning Key_Shared keys is not complete.
 #[inline]
 pub(crate) fn is_in_progress(sub: &Subscription) -> bool {
-    sub.pending_acks.has_recalls()
-        || !sub.uncounted.is_empty()
-        || sub.dispatcher.keys().is_some_and(|keys| !keys.is_settled())
+    sub.entries.is_recalling() || !sub.uncounted.is_empty()
 }
 
 /// Continues requeuing pending entries within the shard's budget for this event loop iteration.
@@ -56,43 +63,20 @@ pub(crate) fn finish(
     true
 }
 
-fn step(sub: &mut Subscription) {
-    let Some((consumer, why)) = sub.pending_acks.first_recall() else {
-        if let Dispatcher::KeyShared(keys) = &mut sub.dispatcher {
-            keys.settle(STRIDE);
-        }
-        return;
-    };
-    for (position, held) in sub.pending_acks.take_oldest(consumer, STRIDE) {
-        requeue(sub, position, held, why);
-    }
-    if why == PendingAckRequeueReason::Left {
-        sub.dispatcher.forget_drained(consumer);
-    }
-    sub.memory.note(STRIDE);
+/// Requeues some entries, which is all of them if there are only a few.
+pub(super) fn step(sub: &mut Subscription) {
+    let is_divided = sub.is_divided();
+    (sub.memory).note(usize::from(sub.entries.held().has_recalls()) * STRIDE);
+    (sub.entries).recall_some(|at, held| acquit(&mut sub.losses, is_divided, at, held));
 }
 
-/// Requeues an entry that its consumer has negatively acknowledged, and counts that failure.
-pub(super) fn reject(sub: &mut Subscription, position: Position, held: PendingAckEntry) {
-    sub.uncounted
-        .push(position, RedeliveryCause::Of(held.owner));
-    requeue(sub, position, held, PendingAckRequeueReason::Requested);
-}
-
-/// Queues an entry that was taken out of the pending acks.
-fn requeue(
-    sub: &mut Subscription,
-    position: Position,
+fn acquit(
+    losses: &mut Option<Box<PoisonEntryDetector>>,
+    is_divided: bool,
+    at: Position,
     held: PendingAckEntry,
-    why: PendingAckRequeueReason,
 ) {
-    sub.dispatcher.released(held.owner, held.slot);
-    sub.put_back(position, held.slot);
-    if why == PendingAckRequeueReason::Requested {
-        let is_part =
-            held.open < held.batch && sub.selection.as_ref().is_some_and(|it| it.divides());
-        sub.losses
-            .iter_mut()
-            .for_each(|it| it.acquit(position, held.owner, is_part));
+    if let Some(losses) = losses {
+        losses.acquit(at, held.owner, is_divided && held.open < held.batch);
     }
 }

@@ -82,9 +82,9 @@ pub(crate) fn count(
         let (before, of_part) = match failure {
             RedeliveryCause::Of(holder) => (
                 0,
-                sub.selection
-                    .as_mut()
-                    .and_then(|it| it.count_failure(at, holder, may_grow)),
+                sub.entries.excerpts().and_then(|all| {
+                    (sub.selection.as_mut()?).count_failure(at, all.get(at, holder)?, may_grow)
+                }),
             ),
             RedeliveryCause::Aborted(before) => (before, None),
         };

@@ -14,7 +14,8 @@ use vela_log::transactions::{
 use vela_log::{self as log, CursorId, Position, TopicState};
 use vela_proto::ServerError;
 
-use super::ack::{MAX_WORDS, PendingAckRemovalResult, WIDE_SET};
+use super::ack::{MAX_WORDS, WIDE_SET};
+use super::entries::{EntryState, Released};
 use super::memory::{LowMemoryAckAdmissionPolicy, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
 use super::{Subscription, TopicLogView, cumulative};
@@ -67,7 +68,7 @@ impl TxnPendingAcks {
         self.through.is_some()
     }
 
-    pub(crate) fn positions(&self) -> impl Iterator<Item = Position> {
+    fn positions(&self) -> impl Iterator<Item = Position> {
         self.entries.iter().map(|it| it.0)
     }
 }
@@ -179,20 +180,8 @@ pub(crate) fn reserve(
             },
         );
         let left = sub.unreserved(log.state, at).unwrap_or_default();
-        let was_held = sub.pending_acks.get(at).is_some();
-        sub.release(
-            at,
-            left.is_empty(),
-            Some(&left),
-            &mut PendingAckRemovalResult::default(),
-        );
-        if was_held
-            && sub.pending_acks.get(at).is_none()
-            && !sub.selection.as_ref().is_some_and(|it| it.divides())
-        {
-            // No other consumer waits for the rest of the entry, which is dispatched when the transaction ends.
-            sub.replay.remove(&at);
-        }
+        let is_divided = sub.is_divided();
+        sub.entries.reserve(at, &left, is_divided);
     }
     sub.unblock(cx, None);
     Ok(())
@@ -373,40 +362,38 @@ fn reserve_through(
 }
 
 /// Applies the pending acknowledgments of a committed transaction to the subscription's cursor.
+/// Returns the entries that were acknowledged individually.
 pub(crate) fn commit(
     sub: &mut Subscription,
     cx: &EngineContext,
     log: &mut TopicLogView<'_>,
     held: &TxnPendingAcks,
     now: Now,
-) {
-    let (before, mut ids) = (sub.mark_delete(log.state), Vec::new());
-    for (position, reservation) in &held.entries {
-        let batch_size = Some(reservation.batch_size).filter(|size| *size > 0);
-        let id = log::AckedId {
-            position: *position,
-            ack_set: reservation.ack_set.as_slice().into(),
-            batch_size,
-        };
-        let outcome = sub.apply(log, &id);
-        sub.release_acked(
-            log,
-            *position,
-            outcome,
-            &mut PendingAckRemovalResult::default(),
-        );
-        ids.push(id);
+) -> Vec<Position> {
+    let before = sub.mark_delete(log.state);
+    let mut ids = Vec::from_iter(held.entries.iter().map(|(position, it)| log::AckedId {
+        position: *position,
+        ack_set: it.ack_set.as_slice().into(),
+        batch_size: Some(it.batch_size).filter(|size| *size > 0),
+    }));
+    ids.extend(sub.other_chunks(held.positions()).map(log::AckedId::whole));
+    for id in &ids {
+        let outcome = sub.apply(log, id);
+        sub.release_acked(log, id.position, outcome, &mut Released::default());
     }
     if let Some(cursor) = sub.cursor {
         log.commits.append_acks(log.state.id, cursor, &ids);
     }
-    if let Some(AckedId { position, ack_set }) = &held.through {
-        sub.mark_through(log, *position, ack_set);
+    let mut singly = Vec::new();
+    if let Some(id) = &held.through {
+        sub.ack_through(cx, log, (id, id.position), now, &mut singly);
     }
     if sub.mark_delete(log.state) > before {
         sub.release_passed(log, now);
     }
     sub.unblock(cx, None);
+    let singly = singly.iter().map(|id| id.position);
+    ids.iter().map(|id| id.position).chain(singly).collect()
 }
 
 /// Redispatches the entries of which a committed transaction acknowledged only the part that
@@ -416,10 +403,9 @@ pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &TxnPend
         return;
     }
     for at in held.positions() {
-        let is_left =
-            at <= sub.read && !sub.acks(state).is_acked(at) && sub.unreserved(state, at).is_none();
-        if is_left && !sub.is_in_flight(at) {
-            sub.replay.insert(at);
+        let is_nowhere = sub.state_of(state, at) == EntryState::Delayed;
+        if is_nowhere && sub.unreserved(state, at).is_none() {
+            sub.entries.give_back(at);
         }
     }
 }
@@ -449,25 +435,17 @@ pub(crate) fn give_back(
     for (at, reservation) in due {
         // The consumer may still hold other messages of the same delivery.
         let is_unaffected = |holder| {
-            sub.selection
-                .as_ref()
-                .is_some_and(|it| it.is_unaffected(*at, holder, &reservation.ack_set))
+            let excerpt = sub.entries.excerpts().and_then(|it| it.get(*at, holder));
+            sub.sub_type() == SubType::Shared
+                && excerpt.is_some_and(|it| it.mask.common(&reservation.ack_set) == it.mask.len())
         };
-        let holders = Vec::from_iter(
-            sub.pending_acks
-                .holders(*at)
-                .copied()
-                .filter(|it| sub.sub_type() != SubType::Shared || !is_unaffected(it.owner)),
-        );
-        for pending in &holders {
-            sub.pending_acks.take(*at, pending.owner);
-            sub.dispatcher.released(pending.owner, pending.slot);
-            sub.put_back(*at, pending.slot);
+        let holders = sub.entries.held().holders(*at).map(|it| it.owner);
+        let holders = Vec::from_iter(holders.filter(|it| !is_unaffected(*it)));
+        for holder in &holders {
+            sub.entries.take_back(*at, *holder, |_, _| {});
         }
-        if holders.is_empty() && !sub.dispatcher.is_aside(*at) {
-            sub.delayed.take(*at);
-            sub.selection.iter_mut().for_each(|it| it.unqueue(*at));
-            sub.replay.insert(*at);
+        if holders.is_empty() {
+            sub.entries.give_back(*at);
         }
         let may_grow = sub.memory.may_cursor_grow(&cx.account);
         if !sub

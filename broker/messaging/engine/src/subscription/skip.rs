@@ -1,6 +1,6 @@
 //! Acknowledgments by id that come from the admin API. No consumer is needed, and those that are connected stay.
 
-use super::ack::PendingAckRemovalResult;
+use super::entries::Released;
 use super::{Subscription, TopicLogView, memory};
 use crate::base::time::Now;
 use crate::context::EngineContext;
@@ -29,12 +29,7 @@ pub(crate) fn acknowledge(
             batch_size: None,
         };
         let outcome = sub.apply(log, &id);
-        sub.release_acked(
-            log,
-            id.position,
-            outcome,
-            &mut PendingAckRemovalResult::default(),
-        );
+        sub.release_acked(log, id.position, outcome, &mut Released::default());
         applied.push(id);
     }
     if let Some(cursor) = sub.cursor {

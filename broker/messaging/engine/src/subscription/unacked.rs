@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use crate::base::keys::{SubscriptionKey, TopicKey};
 use crate::context::EngineContext;
 use crate::subscription::Subscription;
-use crate::subscription::held_chunks::acknowledgeable;
 use vela_base::invariant::subtract;
 
 /// The unacknowledged messages of a core's subscriptions.
@@ -31,7 +30,7 @@ impl PerCoreUnackedCounter {
         key: (TopicKey, SubscriptionKey),
         sub: &mut Subscription,
     ) -> bool {
-        let now = sub.pending_acks.unacked();
+        let now = sub.entries.held().unacked();
         subtract!(self.total, sub.counted, "unacknowledged messages of a core");
         self.total += now;
         sub.counted = now;
@@ -48,9 +47,9 @@ impl PerCoreUnackedCounter {
         let share = (limit as f64 * fraction) as u64;
         sub.stopped = self.over
             && if sub.stopped {
-                acknowledgeable(sub, None) >= (share / 2).max(1)
+                sub.entries.acknowledgeable(None) >= (share / 2).max(1)
             } else {
-                acknowledgeable(sub, None) > share
+                sub.entries.acknowledgeable(None) > share
             };
         if sub.stopped {
             self.blocked.insert(key);

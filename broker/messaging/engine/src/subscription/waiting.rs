@@ -8,6 +8,7 @@
 use vela_log::{Position, TopicState};
 
 use super::Subscription;
+use super::entries::EntryState;
 
 /// Counts of the entries that a subscription has read but that are not pending at any consumer.
 #[derive(Copy, Clone, Default, Debug)]
@@ -28,16 +29,12 @@ impl UndeliveredEntryCounts {
         let Some(first) = acks.next_unacked(&state.ledgers, acks.mark_delete()) else {
             return UndeliveredEntryCounts::default();
         };
-        let replay = sub.replay.len() - sub.replay.range(..first).count();
-        let (selected, is_wanted) = sub
-            .selection
-            .as_ref()
-            .map_or((0, false), |it| it.backlog(first.before()));
-        let queued =
-            replay + selected + sub.delayed.due_from(first) + sub.dispatcher.aside_from(first);
+        let (queued, passed) = (sub.entries.queued_from(first), first.before());
+        let unselected = sub.entries.unselected();
+        let unwanted = unselected.filter(|it| it.heads(passed, |_| true).is_none());
         let mut delayed = 0;
-        if !sub.delayed.is_empty() {
-            let others = queued + sub.pending_acks.entries_from(first) + reserved(sub, state)
+        if !sub.entries.delayed.is_empty() {
+            let others = queued + sub.entries.held().entries_from(first) + reserved(sub, state)
                 - held_and_queued(sub, first);
             let read = acks.backlog(&state.ledgers, sub.read);
             delayed = read.saturating_sub(others as u64);
@@ -45,21 +42,21 @@ impl UndeliveredEntryCounts {
         UndeliveredEntryCounts {
             delayed,
             queued: queued as u64,
-            unselected: if is_wanted { 0 } else { selected as u64 },
+            unselected: unwanted.map_or(0, |it| it.entries().len_after(passed) as u64),
         }
     }
 }
 
 /// Counts the batches at or after `first` that are partly pending at a consumer and partly queued.
 fn held_and_queued(sub: &Subscription, first: Position) -> usize {
-    sub.selection.as_ref().map_or(0, |selection| {
-        let queued = selection
-            .excerpted_entries()
-            .filter(|at| selection.is_queued(*at) || sub.replay.contains(at));
-        queued
-            .filter(|at| *at >= first && sub.pending_acks.get(*at).is_some())
-            .count()
-    })
+    let split = sub
+        .entries
+        .excerpts()
+        .into_iter()
+        .flat_map(|it| it.entries());
+    let held = split.filter(|at| *at >= first && sub.entries.held().get(*at).is_some());
+    held.filter(|at| sub.entries.queue_of(*at).is_some())
+        .count()
 }
 
 /// Counts the unacknowledged entries up to the read position that open transactions have fully
@@ -68,13 +65,9 @@ fn reserved(sub: &Subscription, state: &TopicState) -> usize {
     let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) else {
         return 0;
     };
-    let acks = sub.acks(state);
-    let counts = |at: &Position| {
-        !acks.is_acked(*at) && sub.is_reserved(state, *at) && !sub.is_in_flight(*at)
-    };
     let entries = transactions.participant.reserved_entries(cursor);
     entries
         .take_while(|at| *at <= sub.read)
-        .filter(counts)
+        .filter(|at| sub.state_of(state, *at) == EntryState::Reserved)
         .count()
 }

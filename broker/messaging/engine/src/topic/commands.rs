@@ -208,7 +208,7 @@ impl Topic {
         {
             readers::expect_again(self, readers::position(&self.subs[sub]), cx.now);
         }
-        if is_lost && self.subs[sub].pending_acks.unacked_of(consumer) > 0 {
+        if is_lost && self.subs[sub].entries.held().unacked_of(consumer) > 0 {
             losses::note(
                 &mut self.subs[sub],
                 &self.state,

@@ -431,7 +431,7 @@ impl Topic {
         let (mut accounts, mut unacked) = (Vec::new(), 0);
         for sub in self.subs.values(roles::any) {
             let wrong = |error: &str| format!("{} of {}: {error}", sub.name, self.name);
-            sub.audit().map_err(|error| wrong(&error))?;
+            sub.audit(&self.state).map_err(|error| wrong(&error))?;
             if !busy && limits.dispatch.has_lost(sub) {
                 return Err(wrong("no rate limiter will release it"));
             }
@@ -440,7 +440,7 @@ impl Topic {
                     "there are entries and a consumer that can receive them, but nothing is dispatched",
                 ));
             }
-            unacked += sub.pending_acks.unacked();
+            unacked += sub.entries.held().unacked();
             accounts.extend(sub.consumers.accounts());
         }
         Ok((accounts, unacked))

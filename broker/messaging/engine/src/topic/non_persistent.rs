@@ -28,7 +28,7 @@ use crate::message::{DispatchedEntry, PublishReceipt, PublishRequest, SessionMes
 use crate::metadata::MessageAndByteRate;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::dispatch::OutgoingEntry;
-use crate::subscription::dispatcher::{DispatchDecision, EntryDispatchKeys};
+use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryDispatchKeys};
 use crate::subscription::permits::Permits;
 use crate::subscription::replicator::dispatch::{ReplicationDecision, judge};
 use crate::subscription::{Subscription, prepare, roles};
@@ -222,7 +222,9 @@ fn deliver(
         }
         return None;
     };
-    sub.dispatcher.sent(candidate, consumer);
+    if let (Dispatcher::Shared, Some(chunk)) = (&sub.dispatcher, candidate.chunk) {
+        sub.entries.note_chunk((UNTRACKED, chunk), consumer, None);
+    }
     let (mut permits, mut count) = (chosen.permits, chosen.sent_count);
     if let Some(replicator) = &mut sub.replicator {
         replicator.count(count, chosen.data.len(), now);
@@ -254,24 +256,19 @@ fn choose(
     let choice = match &mut sub.selection {
         Some(selection) => selection.choose(
             cx,
-            dispatcher,
-            consumers,
+            (dispatcher, &sub.entries, consumers),
             candidate,
             chosen,
             Default::default(),
         )?,
         None if dispatcher.is_ready(consumers) => {
-            dispatcher.choose(consumers, candidate, &cx.settings)
+            dispatcher.choose(&sub.entries, consumers, candidate, &cx.settings)
         }
         None => return None,
     };
     match choice {
         DispatchDecision::Send(consumer) => Some(consumer),
-        DispatchDecision::Aside => {
-            sub.dispatcher.remove_parked(candidate.position);
-            None
-        }
-        DispatchDecision::Nobody => None,
+        DispatchDecision::Park(_) | DispatchDecision::Nobody => None,
     }
 }
 

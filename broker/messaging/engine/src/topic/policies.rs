@@ -95,7 +95,7 @@ impl Topic {
                 sub.idle_since.get_or_insert(cx.now.ms);
             }
             // The Key_Shared look-ahead limit may have changed, too.
-            if sub.unblock(cx.engine, None) || sub.dispatcher.keys().is_some() {
+            if sub.unblock(cx.engine, None) || sub.entries.keys().is_some() {
                 self.mark_dirty(cx.dirty);
             }
         }

@@ -326,7 +326,7 @@ fn acknowledging(topic: &Topic, now: Now) -> Vec<(String, bool)> {
         let is_old = consumer.sent.last_wall_ms(now) + BEHIND_MS <= now.wall_ms;
         // The messages that a consumer's selector has left out stay unacknowledged until it gets
         // a later one, but the application is not working on them.
-        let is_behind = sub.mark_delete(&topic.state) < sub.read
+        let is_behind = sub.mark_delete(&topic.state) < sub.read_position()
             && (is_old || topic.terminated)
             && finished_consumer(sub, &topic.state).is_none();
         Some((sub.name.clone(), is_behind))

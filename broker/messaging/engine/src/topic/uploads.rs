@@ -1,16 +1,12 @@
 //! Chunked messages that are still being uploaded. A cursor that is moved forward stops before
 //! them, because their producers get a receipt afterwards, and no consumer could reassemble the rest.
 
-use vela_codec::entry::Entry;
 use vela_log::Position;
 
 use super::Topic;
+use crate::base::chunk::{ABANDONED_MS, Chunk};
 use crate::base::keys::ProducerKey;
-use crate::subscription::chunks::Chunk;
 
-/// Time after its first chunk at which a message counts as abandoned, in milliseconds. By default,
-/// the official clients give an incomplete message up as soon.
-const ABANDONED_MS: u64 = 60_000;
 /// Maximum number of uploads that are tracked per producer. Further ones extend the newest.
 const UPLOADS_MAX: usize = 4;
 
@@ -32,8 +28,7 @@ impl Upload {
 /// Records a chunk that a producer has appended at `at`.
 #[cold]
 pub(super) fn note(topic: &mut Topic, key: ProducerKey, at: Position, data: &[u8], now_ms: u64) {
-    let metadata = Entry::parse(data).ok().and_then(|it| it.metadata_view());
-    let Some(chunk) = metadata.and_then(|it| Chunk::of(&it)) else {
+    let Some(chunk) = Chunk::of_entry(data) else {
         return;
     };
     let (confirmed, uploads) = (topic.confirmed, &mut topic.producers[key].uploads);
@@ -59,4 +54,10 @@ pub(super) fn stop_before(topic: &Topic, to: Position, now_ms: u64) -> Position 
     let uploads = topic.producers.values().flat_map(|it| &it.uploads);
     let running = uploads.filter(|it| it.is_running(topic.confirmed, now_ms));
     running.fold(to, |to, it| to.min(topic.state.ledgers.prev(it.first)))
+}
+
+/// Returns whether a producer has yet to send the last chunk of a message.
+pub(super) fn is_any_incomplete(topic: &Topic, now_ms: u64) -> bool {
+    let mut uploads = topic.producers.values().flat_map(|it| &it.uploads);
+    uploads.any(|it| it.last == Position::LATEST && now_ms < it.until_ms)
 }

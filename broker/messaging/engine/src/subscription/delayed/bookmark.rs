@@ -9,6 +9,7 @@ use vela_log::attributes::{Bookmark, SubscriptionAttribute};
 use vela_log::{Feature, Position, TopicState};
 
 use super::super::Subscription;
+use super::super::entries::Queue;
 use super::DelayedDeliveryConfig;
 use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
@@ -39,10 +40,10 @@ fn of(sub: &Subscription, queue: &DelayedEntryQueue, state: &TopicState) -> Opti
                 .take(OPEN_MAX + 1),
         );
     };
-    list(&mut sub.pending_acks.positions());
-    list(&mut sub.replay.iter().copied());
-    list(&mut sub.dispatcher.all_aside());
-    list(&mut sub.selection.iter().flat_map(|it| it.queued()));
+    list(&mut sub.entries.held().positions());
+    for queue in [Queue::Returned, Queue::Parked, Queue::Unselected] {
+        list(&mut sub.entries.queued(queue));
+    }
     if let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) {
         list(&mut transactions.participant.reserved_entries(cursor));
     }
@@ -90,16 +91,16 @@ impl DelayedCheckpointTracker {
 /// Loads a subscription's stored bookmark (its resume point for delayed delivery).
 pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
     let stored = |cursor| state.attributes.subscription(cursor).bookmark.clone();
-    sub.delayed.bookmark = sub.cursor.and_then(stored).map(Box::new);
+    sub.entries.delayed.bookmark = sub.cursor.and_then(stored).map(Box::new);
 }
 
 /// Updates a subscription's bookmark (its resume point for delayed delivery). A subscription with
 /// few delayed entries has none.
 pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut TopicState) {
-    let Some(queue) = sub.delayed.queue().filter(|queue| queue.is_large()) else {
+    let Some(queue) = sub.entries.delayed.queue().filter(|queue| queue.is_large()) else {
         return forget(sub, commits, state);
     };
-    let old = sub.delayed.bookmark.as_deref();
+    let old = sub.entries.delayed.bookmark.as_deref();
     let is_better = |new: &Bookmark| old.is_none_or(|old| old.read <= new.read && old != new);
     let Some(new) = of(sub, queue, state).filter(is_better) else {
         return;
@@ -113,13 +114,13 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
         let stored = SubscriptionAttribute::Bookmark(Some(new.clone()));
         attributes::set(commits, state, (cursor, stored));
     }
-    sub.delayed.bookmark = Some(Box::new(new));
+    sub.entries.delayed.bookmark = Some(Box::new(new));
 }
 
 /// Deletes a subscription's bookmark (its resume point for delayed delivery). Must be called before
 /// logging the record that resets the cursor.
 pub(crate) fn forget(sub: &mut Subscription, commits: &mut CommitLog, state: &mut TopicState) {
-    if sub.delayed.bookmark.take().is_some()
+    if sub.entries.delayed.bookmark.take().is_some()
         && let Some(cursor) = sub.cursor
     {
         attributes::set(
@@ -134,7 +135,7 @@ pub(crate) fn forget(sub: &mut Subscription, commits: &mut CommitLog, state: &mu
 /// the subscription type supports delayed delivery.
 pub(crate) fn resume(sub: &mut Subscription, state: &TopicState) {
     let acks = sub.acks(state);
-    if let Some(bookmark) = &sub.delayed.bookmark
+    if let Some(bookmark) = &sub.entries.delayed.bookmark
         && sub.dispatcher.tracks_pending()
         && let Some(first) = acks.next_unacked(&state.ledgers, sub.read)
         && first <= bookmark.read
@@ -143,9 +144,9 @@ pub(crate) fn resume(sub: &mut Subscription, state: &TopicState) {
             |at: &Position| *at >= first && !acks.is_acked(*at) && !sub.is_reserved(state, *at);
         let open: Vec<_> = bookmark.open.iter().copied().filter(is_open).collect();
         let (last, from) = (bookmark.read, bookmark.from);
-        sub.read = last;
-        sub.replay.extend(open);
-        let queue = &mut sub.delayed.active.get_or_insert_default().queue;
+        sub.read_past(last);
+        open.into_iter().for_each(|at| sub.entries.give_back(at));
+        let queue = &mut sub.entries.delayed.active.get_or_insert_default().queue;
         queue.far.insert(DelayedEntryRange { first, last, from });
     }
 }

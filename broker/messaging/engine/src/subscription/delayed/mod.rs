@@ -144,6 +144,10 @@ impl DelayedDeliveryTracker {
             .is_some_and(|it| it.due().contains_key(&position))
     }
 
+    pub(super) fn all_due(&self) -> impl Iterator<Item = Position> {
+        (self.queue().into_iter()).flat_map(|it| it.due().keys().copied())
+    }
+
     #[inline]
     pub(super) fn first_due(&self) -> Option<Position> {
         self.queue()?.due().keys().next().copied()
@@ -208,7 +212,7 @@ impl DelayedDeliveryTracker {
 
     /// Removes a due entry that was dispatched or acknowledged. Returns `true` if more entries can
     /// now become due.
-    pub(crate) fn take(&mut self, position: Position) -> bool {
+    pub(super) fn take(&mut self, position: Position) -> bool {
         self.active
             .as_mut()
             .is_some_and(|it| it.queue.take(position))

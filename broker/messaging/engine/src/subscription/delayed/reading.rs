@@ -5,6 +5,7 @@ use vela_log::sorted::{DelayIndexLookupResult, DelayedEntryRows};
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 
 use super::super::content::delivery_time;
+use super::super::entries::EntryState;
 use super::super::{Subscription, TopicLogView};
 use super::queue::DelayedEntryQueue;
 use super::stretches::DelayedEntryRange;
@@ -41,10 +42,9 @@ impl DelayedDeliveryState {
     }
 }
 
-/// Returns whether an entry still depends on the delayed queue: it is not acknowledged, in flight
-/// or reserved by a transaction.
+/// Returns whether an entry still depends on the delayed queue.
 fn waits(sub: &Subscription, state: &TopicState, at: Position) -> bool {
-    !sub.acks(state).is_acked(at) && !sub.is_in_flight(at) && !sub.is_reserved(state, at)
+    sub.state_of_read(state, at) == EntryState::Delayed
 }
 
 /// Begins a dispatch pass: reads part of a log range whose entries are due soon, and marks entries
@@ -56,7 +56,7 @@ pub(crate) fn read_on(
     rule: &DelayedDeliveryConfig,
     now: Now,
 ) -> usize {
-    let Some(mut active) = sub.delayed.active.take() else {
+    let Some(mut active) = sub.entries.delayed.active.take() else {
         return 0;
     };
     let DelayedDeliveryState { queue, reader, .. } = &mut *active;
@@ -88,8 +88,8 @@ pub(crate) fn read_on(
     let is_overdue = queue
         .next_time()
         .is_some_and(|at| at <= rule.due(now.wall_ms));
-    active.holds_new = is_overdue && sub.dispatcher.keys().is_some();
-    sub.delayed.active = Some(active);
+    active.holds_new = is_overdue && sub.entries.keys().is_some();
+    sub.entries.delayed.active = Some(active);
     work
 }
 
@@ -102,12 +102,13 @@ pub(crate) fn end_pass(
 ) -> bool {
     sub.memory.note(usize::MAX);
     let Some(active) = sub
+        .entries
         .delayed
         .active
         .as_mut()
         .filter(|it| !it.queue.is_empty())
     else {
-        sub.delayed.clear(&mut sub.memory.leftovers);
+        sub.entries.delayed.clear(&mut sub.memory.leftovers);
         return false;
     };
     let far = &mut active.queue.far;
@@ -132,6 +133,7 @@ pub(crate) fn end_pass(
 /// each needs its own read.
 pub(crate) fn read_ahead(log: &mut TopicLogView<'_>, sub: &Subscription) {
     let due = sub
+        .entries
         .delayed
         .queue()
         .into_iter()

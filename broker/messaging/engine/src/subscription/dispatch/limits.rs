@@ -3,7 +3,6 @@
 use crate::base::keys::ConsumerKey;
 use crate::context::EngineContext;
 use crate::subscription::dispatcher::EntryDispatchKeys;
-use crate::subscription::held_chunks::acknowledgeable;
 use crate::subscription::{Subscription, losses};
 
 /// Applies the unacked-message limits after a delivery that leaves the consumer with `unacked`
@@ -18,13 +17,16 @@ pub(super) fn block_if_reached(
     now_ms: u64,
 ) {
     let limit = sub.max_unacked_per_consumer(cx);
-    if (limit > 0 && unacked >= limit && acknowledgeable(sub, Some(index)) >= limit)
+    if (limit > 0 && unacked >= limit && sub.entries.acknowledgeable(Some(index)) >= limit)
         || losses::tries_suspect(sub, index, candidate, now_ms)
     {
         sub.consumers.block(index);
     }
     let limit = sub.max_unacked_per_subscription(cx);
-    if limit > 0 && sub.pending_acks.unacked() >= limit && acknowledgeable(sub, None) >= limit {
+    if limit > 0
+        && sub.entries.held().unacked() >= limit
+        && sub.entries.acknowledgeable(None) >= limit
+    {
         sub.blocked = true;
     }
 }

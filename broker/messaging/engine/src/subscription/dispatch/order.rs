@@ -19,7 +19,7 @@ impl DispatchContext<'_, '_> {
         if let Some(position) = self.aside() {
             return Some((position, DispatchedEntrySource::Aside));
         }
-        let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.dispatcher.may_read_new();
+        let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.entries.may_read_new();
         match SELECTS && unblocks {
             true => self.next_selected(),
             false => self.in_order(unblocks, None),
@@ -67,20 +67,20 @@ impl DispatchContext<'_, '_> {
         let due = if unblocks { self.due() } else { None };
         if let Some(queued) = queued
             && due
-                .iter()
-                .chain(self.sub.replay.first())
-                .all(|it| queued < *it)
+                .into_iter()
+                .chain(self.sub.entries.first_returned())
+                .all(|it| queued < it)
         {
             return Some((queued, DispatchedEntrySource::Queued));
         }
-        while let Some(position) = self.sub.replay.first().copied() {
+        while let Some(position) = self.sub.entries.first_returned() {
             if due.is_some_and(|due| due < position) {
                 break;
             }
             if !self.sub.acks(self.log.state).is_acked(position) {
                 return Some((position, DispatchedEntrySource::Replay));
             }
-            self.sub.replay.pop_first();
+            self.sub.entries.dequeue(position);
         }
         if let Some(due) = due {
             return Some((due, DispatchedEntrySource::Due));
@@ -88,7 +88,7 @@ impl DispatchContext<'_, '_> {
         if let Some(queued) = queued {
             return Some((queued, DispatchedEntrySource::Queued));
         }
-        if !unblocks || self.sub.delayed.holds_new() {
+        if !unblocks || self.sub.entries.delayed.holds_new() {
             return None;
         }
         if let Some(view) = self.log.view
@@ -141,11 +141,11 @@ impl DispatchContext<'_, '_> {
 
     #[inline(always)]
     fn due(&mut self) -> Option<Position> {
-        while let Some(position) = self.sub.delayed.first_due() {
+        while let Some(position) = self.sub.entries.delayed.first_due() {
             if !self.sub.acks(self.log.state).is_acked(position) {
                 return (!self.sub.memory.holds_due()).then_some(position);
             }
-            self.sub.delayed.take(position);
+            self.sub.entries.dequeue(position);
         }
         None
     }
@@ -155,29 +155,21 @@ impl DispatchContext<'_, '_> {
     #[inline(always)]
     fn aside(&mut self) -> Option<Position> {
         loop {
-            let position = self.sub.dispatcher.next_parked(&self.sub.consumers)?;
+            let position = self.sub.entries.next_parked(&self.sub.consumers)?;
             if !self.sub.acks(self.log.state).is_acked(position) {
                 return Some(position);
             }
-            self.sub.dispatcher.remove_parked(position);
+            self.sub.entries.dequeue(position);
         }
     }
 
     #[inline(always)]
     pub(super) fn taken(&mut self, position: Position, source: DispatchedEntrySource) {
         match source {
-            DispatchedEntrySource::Aside => {
-                self.sub.dispatcher.remove_parked(position);
-            }
-            DispatchedEntrySource::Replay => {
-                self.sub.replay.remove(&position);
-            }
-            DispatchedEntrySource::Queued => self
-                .sub
-                .selection
-                .iter_mut()
-                .for_each(|it| it.unqueue(position)),
-            DispatchedEntrySource::Due => _ = self.sub.delayed.take(position),
+            DispatchedEntrySource::Aside
+            | DispatchedEntrySource::Replay
+            | DispatchedEntrySource::Queued
+            | DispatchedEntrySource::Due => _ = self.sub.entries.dequeue(position),
             DispatchedEntrySource::New | DispatchedEntrySource::Compacted => {
                 self.sub.read = position
             }

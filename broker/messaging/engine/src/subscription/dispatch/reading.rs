@@ -68,7 +68,7 @@ impl DispatchContext<'_, '_> {
             DispatchedEntrySource::Aside
             | DispatchedEntrySource::Replay
             | DispatchedEntrySource::Due
-            | DispatchedEntrySource::Queued => match self.sub.delayed.copy_of(position) {
+            | DispatchedEntrySource::Queued => match self.sub.entries.delayed.copy_of(position) {
                 Some(copy) if self.log.state.ledgers.contains(position) => {
                     return Some(Some(copy));
                 }

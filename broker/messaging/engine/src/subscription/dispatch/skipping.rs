@@ -18,16 +18,15 @@ impl DispatchContext<'_, '_> {
         data: &[u8],
         now_ms: u64,
     ) -> bool {
-        let (delayed, rule) = (&mut self.sub.delayed, &self.rule);
+        let is_held = self.sub.entries.held().get(key.1).is_some();
+        let (delayed, rule) = (&mut self.sub.entries.delayed, &self.rule);
         let is_early = match source {
             _ if key.0 == 0 || !self.sub.dispatcher.tracks_pending() => return false,
             // Stream subscriptions of scalable topics ignore delivery times, whether one consumer
             // reads the topic's segment or several share it.
             _ if self.sub.dispatcher.hash_kind() == DispatchHashKind::Bucket => return false,
             DispatchedEntrySource::New => delayed.holds_back(rule, key.0, now_ms),
-            DispatchedEntrySource::Replay if self.sub.pending_acks.get(key.1).is_some() => {
-                return false;
-            }
+            DispatchedEntrySource::Replay if is_held => return false,
             // A transaction abort also requeues entries that were acknowledged by id before their delivery time.
             DispatchedEntrySource::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
             DispatchedEntrySource::Replay
@@ -79,7 +78,14 @@ impl DispatchContext<'_, '_> {
         let sub = &mut *self.sub;
         let is_reserved = sub.unreserved(self.log.state, position).is_some();
         if let Some(selection) = &mut sub.selection {
-            selection.pass(position, is_reserved, &sub.dispatcher, &sub.consumers);
+            let (dispatcher, consumers) = (&sub.dispatcher, &sub.consumers);
+            selection.pass(
+                &mut sub.entries,
+                position,
+                is_reserved,
+                dispatcher,
+                consumers,
+            );
         }
     }
 
@@ -96,7 +102,8 @@ impl DispatchContext<'_, '_> {
             let ack_set = self.sub.acks(self.log.state).ack_set(at);
             let ack_set = ack_set.unwrap_or_default().to_vec();
             let selection = self.sub.selection.as_mut()?;
-            selection.pass_unseen(cx, &run, (at, &data), &ack_set)
+            let is_unwanted = selection.is_unwanted(cx, &run.groups, &data, &ack_set)?;
+            is_unwanted.then(|| self.sub.entries.pass_unselected(&run, at))
         };
         let Some(mut next) = pass(cx, first) else {
             return false;

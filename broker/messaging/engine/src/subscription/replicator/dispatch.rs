@@ -80,7 +80,7 @@ impl ReplicatorDispatchContext<'_> {
     pub(crate) fn run(mut self) -> Option<DispatchOutcome> {
         let mut replicator = self.sub.replicator.take()?;
         let before = self.sub.mark_delete(self.log.state);
-        self.sub.read = self.sub.read.max(before);
+        self.sub.read_past(before);
         replicator.in_flight.retain(|span| span.last > before);
         let again = self.hand_out(&mut replicator);
         self.sub.consumers.finish_pass();
@@ -109,7 +109,7 @@ impl ReplicatorDispatchContext<'_> {
                 && after < position
                 && position <= through
             {
-                self.sub.read = through;
+                self.sub.read_past(through);
                 continue;
             }
             // Without this check, every publish would reread the same old entry while the target
@@ -144,7 +144,7 @@ impl ReplicatorDispatchContext<'_> {
                 }
                 self.send(reader, position, data);
             }
-            self.sub.read = position;
+            self.sub.read_past(position);
         }
         true
     }

@@ -90,7 +90,9 @@ impl SubscriptionAndConsumerFilters {
             note_ignored(sub, state);
         }
         match &mut sub.selection {
-            Some(selection) => sub.consumers[key].group = selection.join(self.consumer),
+            Some(selection) => {
+                sub.consumers[key].group = selection.join(&mut sub.entries, self.consumer)
+            }
             None if self.own.selects() || self.consumer.selects() => begin(sub, self.own, settings),
             None => {}
         }
@@ -112,7 +114,8 @@ fn begin(sub: &mut Subscription, own: JmsMessageFilter, settings: &Settings) {
     for key in Vec::from_iter(sub.consumers.iter().map(|it| it.0)) {
         let consumer = &mut sub.consumers[key];
         // Parsing cannot fail: the same parser accepted this consumer's SUBSCRIBE.
-        consumer.group = selection.join(read(&consumer.metadata, settings).unwrap_or_default());
+        let filter = read(&consumer.metadata, settings).unwrap_or_default();
+        consumer.group = selection.join(&mut sub.entries, filter);
     }
 }
 
@@ -143,7 +146,7 @@ pub(crate) fn change(
     match &mut sub.selection {
         Some(selection) if *selection.judge.own() != own => {
             selection.judge.set_own(own);
-            selection.queue.review();
+            sub.entries.review_unselected();
         }
         None if own.selects() && !sub.consumers.is_empty() => begin(sub, own, settings),
         _ => {}

@@ -4,8 +4,6 @@
 use vela_codec::headers::excerpt;
 use vela_log::{Position, TopicState};
 
-use super::excerpts::FilteredBatch;
-use super::mask::BatchIndexBitSet;
 use super::{MessageSelectorState, active, sole};
 use crate::base::keys::{ConsumerKey, FilterKey};
 use crate::context::EngineContext;
@@ -14,6 +12,9 @@ use crate::subscription::ack::MAX_WORDS;
 use crate::subscription::consumers::{Consumer, ConsumerSet};
 use crate::subscription::dispatch::{MessageIdAndRetryCount, OutgoingEntry};
 use crate::subscription::dispatcher::{DispatchDecision, Dispatcher, EntryDispatchKeys};
+use crate::subscription::entries::EntryTable;
+use crate::subscription::entries::batch_mask::BatchIndexBitSet;
+use crate::subscription::entries::excerpts::Excerpt;
 use crate::subscription::permits::Permits;
 
 /// The consumers and transactions that already hold part of a batch that message selectors have
@@ -37,12 +38,12 @@ pub(crate) struct FilteredBatchOwners {
 impl FilteredBatchOwners {
     fn of(sub: &Subscription, state: &TopicState, at: Position, entry: &OutgoingEntry) -> Self {
         let mut claims = FilteredBatchOwners::default();
-        let (Some(selection), Dispatcher::Shared(_)) = (&sub.selection, &sub.dispatcher) else {
+        let Dispatcher::Shared = &sub.dispatcher else {
             return claims;
         };
         claims
             .holders
-            .extend(sub.pending_acks.holders(at).map(|it| it.owner));
+            .extend(sub.entries.held().holders(at).map(|it| it.owner));
         let unreserved = sub.unreserved(state, at);
         if (claims.holders.is_empty() && unreserved.is_none())
             || entry.count as usize > 64 * MAX_WORDS
@@ -65,7 +66,7 @@ impl FilteredBatchOwners {
                 .remove(&BatchIndexBitSet::left_by(entry.count, &unreserved));
         }
         for holder in &claims.holders {
-            match selection.excerpts.get(at, *holder) {
+            match sub.entries.excerpts().and_then(|it| it.get(at, *holder)) {
                 Some(excerpt) => claims.messages.add(&excerpt.mask),
                 None => claims.messages.open(entry.count, &[]),
             }
@@ -80,12 +81,6 @@ impl FilteredBatchOwners {
     fn admits(&self, group: FilterKey) -> bool {
         self.groups.binary_search(&group).is_err()
     }
-}
-
-/// Returns whether the entry is a chunk that must follow earlier chunks to their consumer.
-fn is_bound(dispatcher: &Dispatcher, candidate: &EntryDispatchKeys) -> bool {
-    matches!((dispatcher, candidate.chunk), (Dispatcher::Shared(chunks), Some(chunk))
-        if chunks.owner(chunk, candidate.position).is_some())
 }
 
 /// Chooses the consumer for an entry of a persistent topic by message selectors, using
@@ -103,8 +98,7 @@ pub(crate) fn choose(
     claims.overtakes = overtakes.then(|| sub.mark_delete(state));
     sub.selection.as_mut()?.choose(
         cx,
-        &mut sub.dispatcher,
-        &mut sub.consumers,
+        (&mut sub.dispatcher, &sub.entries, &mut sub.consumers),
         candidate,
         chosen,
         claims,
@@ -118,8 +112,7 @@ impl MessageSelectorState {
     pub(crate) fn choose(
         &mut self,
         cx: &mut EngineContext,
-        dispatcher: &mut Dispatcher,
-        consumers: &mut ConsumerSet,
+        (dispatcher, entries, consumers): (&mut Dispatcher, &EntryTable, &mut ConsumerSet),
         candidate: &EntryDispatchKeys,
         chosen: &mut OutgoingEntry,
         claims: FilteredBatchOwners,
@@ -133,15 +126,16 @@ impl MessageSelectorState {
             .flatten();
         self.is_judged = batch.is_some();
         let is_in_order = |it: &Consumer| {
-            let is_behind = |passed| self.queue.is_behind(it.group, passed, candidate.position);
-            !claims.overtakes.is_some_and(is_behind)
+            let both = entries.unselected().zip(claims.overtakes);
+            !both.is_some_and(|(all, passed)| all.is_behind(it.group, passed, candidate.position))
         };
+        let is_bound = (entries.bound_consumer(candidate.position, candidate.chunk)).is_some();
         let Some(batch) = batch else {
             return (!claims.is_held()).then(|| {
-                let is_free = claims.overtakes.is_some() && !is_bound(dispatcher, candidate);
+                let is_free = claims.overtakes.is_some() && !is_bound;
                 match is_free.then(|| consumers.pick_among(is_in_order)).flatten() {
                     Some(key) => DispatchDecision::Send(key),
-                    None => dispatcher.choose(consumers, candidate, settings),
+                    None => dispatcher.choose(entries, consumers, candidate, settings),
                 }
             });
         };
@@ -153,20 +147,20 @@ impl MessageSelectorState {
                 && claims.admits(it.group)
                 && is_in_order(it)
         };
-        let is_free = judge.groups() > 1 && !is_bound(dispatcher, candidate);
+        let is_free = judge.groups() > 1 && !is_bound;
         let choice = match dispatcher {
-            Dispatcher::Shared(_) if claims.is_held() || is_free => {
+            Dispatcher::Shared if claims.is_held() || is_free => {
                 cx.work += consumers.len() / 32;
                 DispatchDecision::Send(consumers.pick_among(selects)?)
             }
             // Earlier chunks of the message may be queued for lack of a matching selector, and a
             // chunk set aside for its consumer would overtake them.
-            Dispatcher::Shared(_)
+            Dispatcher::Shared
                 if judge.groups() > 1 && !consumers.ready().any(|it| selects(&consumers[it])) =>
             {
                 return None;
             }
-            _ => dispatcher.choose(consumers, candidate, settings),
+            _ => dispatcher.choose(entries, consumers, candidate, settings),
         };
         if let DispatchDecision::Send(key) = choice
             && chosen.batch
@@ -216,19 +210,18 @@ impl MessageSelectorState {
     #[inline(never)]
     pub(crate) fn sent(
         &mut self,
+        entries: &mut EntryTable,
         at: Position,
         dispatcher: &Dispatcher,
-        key: ConsumerKey,
-        consumer: &Consumer,
+        (key, consumer): (ConsumerKey, &Consumer),
         permits: Permits,
     ) -> MessageIdAndRetryCount {
         self.count_sent(permits);
-        self.excerpts
-            .retain(at, |it| self.claims.holders.binary_search(&it).is_ok());
         let Some(mask) = self.cut.take() else {
+            entries.set_excerpt(at, None);
             return MessageIdAndRetryCount::whole(at);
         };
-        let divides = matches!(dispatcher, Dispatcher::Shared(_))
+        let divides = matches!(dispatcher, Dispatcher::Shared)
             && (self.judge.has_selector(consumer.group) || self.claims.messages.len() > 0);
         let id = if divides { mask.excerpt_id(at) } else { at };
         let retries = self
@@ -240,36 +233,35 @@ impl MessageSelectorState {
         // If a batch is split among consumers, its filtered-out messages are acknowledged only when
         // the last of those consumers is done.
         let rejection = rejection.filter(|_| !has_rest && !self.claims.is_held());
-        self.keep_excerpt(id, key, consumer, mask, rejection);
+        entries.set_excerpt(at, Some(self.excerpt(id, key, consumer, mask, rejection)));
         if has_rest {
-            self.enqueue(at);
+            self.enqueue(entries, at);
         }
         MessageIdAndRetryCount { id, retries }
     }
 
-    fn keep_excerpt(
-        &mut self,
+    fn excerpt(
+        &self,
         id: Position,
         key: ConsumerKey,
         consumer: &Consumer,
         mask: BatchIndexBitSet,
         rejection: Option<(Vec<i64>, u32)>,
-    ) {
+    ) -> Excerpt {
         let kept = self.judge.kept();
         let is_shared = kept.len() > kept.common(mask.words());
-        let excerpt = FilteredBatch {
+        Excerpt {
             consumer: key,
             arrival: consumer.arrival(),
             id,
             is_shared,
             mask,
             rejection,
-        };
-        self.excerpts.insert(id.stored(), excerpt);
+        }
     }
 
-    fn enqueue(&mut self, at: Position) {
-        self.queue.insert(at, |it| {
+    fn enqueue(&self, entries: &mut EntryTable, at: Position) {
+        entries.await_selector(at, |it| {
             self.open.common(self.judge.matches(it).words()) > 0 && self.claims.admits(it)
         });
     }
@@ -293,6 +285,7 @@ impl MessageSelectorState {
     #[inline(never)]
     pub(crate) fn pass(
         &mut self,
+        entries: &mut EntryTable,
         at: Position,
         is_reserved: bool,
         dispatcher: &Dispatcher,
@@ -313,13 +306,13 @@ impl MessageSelectorState {
             {
                 // The consumer's own part is not acknowledged before a transaction commits.
                 Some(mask) => {
-                    self.excerpts.remove(at);
-                    self.keep_excerpt(at, key, &consumers[key], mask, None);
+                    let excerpt = self.excerpt(at, key, &consumers[key], mask, None);
+                    entries.set_excerpt(at, Some(excerpt));
                 }
                 None if kept > 0 => self.passed.insert(at),
                 None => {}
             },
-            None if kept > 0 => self.enqueue(at),
+            None if kept > 0 => self.enqueue(entries, at),
             None => {}
         }
     }

@@ -6,23 +6,17 @@
 //! matches held by other consumers: it has a different message id, and a late acknowledgment of it
 //! is rejected.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 use vela_proto::ServerError;
 
-use super::mask::BatchIndexBitSet;
 use crate::base::keys::ConsumerKey;
 use crate::context::{EngineContext, POLL_WORK};
 use crate::message::{AckedId, StaticServerError};
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
-use crate::subscription::leftovers::DeferredDropQueue;
+use crate::subscription::entries::excerpts::Excerpt;
 use crate::subscription::{Subscription, TopicLogView};
 
-/// Approximate bytes for one excerpt (a batch filtered by a selector) and its pending ack,
-/// excluding their bit sets.
-const EXCERPT_BYTES: usize = 320;
 /// Work budget that one ACK may spend on re-evaluating message selectors, to map batch indexes of
 /// filtered batches back to stored entries. Further ids that need re-evaluation are rejected.
 const ACK_WORK: usize = 16 * POLL_WORK;
@@ -31,91 +25,6 @@ const UNKNOWN: StaticServerError = (
     ServerError::UnknownError,
     "a consumer with a selector has acknowledged a message that it does not hold: the message is delivered again",
 );
-
-pub(super) struct FilteredBatch {
-    pub(super) consumer: ConsumerKey,
-    /// The consumer's arrival number, which distinguishes it from a later consumer that reuses its
-    /// handle.
-    pub(super) arrival: u64,
-    /// The message id under which the filtered batch was delivered.
-    pub(super) id: Position,
-    pub(super) mask: BatchIndexBitSet,
-    /// Whether the entry has further messages that are retained for other consumers.
-    pub(super) is_shared: bool,
-    /// The ack set that acknowledges the entry's filtered-out messages, and their number. It is
-    /// applied only with the consumer's first acknowledgment. Otherwise a consumer with a broader
-    /// selector could get a partly acknowledged batch, which a client without batch index
-    /// acknowledgment could never complete.
-    pub(super) rejection: Option<(Vec<i64>, u32)>,
-}
-
-/// The excerpts (batches filtered by a selector) that are pending at consumers, or were requeued
-/// since their entry was last delivered.
-#[derive(Default)]
-pub(super) struct FilteredBatchTracker {
-    all: BTreeMap<Position, Vec<FilteredBatch>>,
-    bytes: usize,
-}
-
-impl FilteredBatch {
-    fn bytes(&self) -> usize {
-        EXCERPT_BYTES + 16 * self.mask.words().len()
-    }
-}
-
-impl FilteredBatchTracker {
-    pub(super) fn insert(&mut self, at: Position, excerpt: FilteredBatch) {
-        self.bytes += excerpt.bytes();
-        self.all
-            .entry(at)
-            .or_insert_with(|| Vec::with_capacity(1))
-            .push(excerpt);
-    }
-
-    pub(super) fn of_entry(&self, at: Position) -> &[FilteredBatch] {
-        self.all.get(&at).map_or(&[], Vec::as_slice)
-    }
-
-    pub(super) fn get(&self, at: Position, consumer: ConsumerKey) -> Option<&FilteredBatch> {
-        self.of_entry(at).iter().find(|it| it.consumer == consumer)
-    }
-
-    pub(super) fn entries(&self) -> impl Iterator<Item = Position> {
-        self.all.keys().copied()
-    }
-
-    /// Removes and returns the excerpts (selector-filtered copies) of an entry.
-    pub(super) fn remove(&mut self, at: Position) -> Vec<FilteredBatch> {
-        let gone = self.all.remove(&at).unwrap_or_default();
-        self.bytes -= gone.iter().map(FilteredBatch::bytes).sum::<usize>();
-        gone
-    }
-
-    pub(super) fn retain(&mut self, at: Position, keeps: impl Fn(ConsumerKey) -> bool) {
-        let mut kept = self.remove(at);
-        kept.retain(|it| keeps(it.consumer));
-        if !kept.is_empty() {
-            kept.shrink_to(2 * kept.len());
-            self.bytes += kept.iter().map(FilteredBatch::bytes).sum::<usize>();
-            self.all.insert(at, kept);
-        }
-    }
-
-    pub(super) fn remove_through(&mut self, last: Position) {
-        while let Some(first) = self.all.keys().next().filter(|at| **at <= last) {
-            self.remove(*first);
-        }
-    }
-
-    pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
-        leftovers.take(&mut self.all);
-        self.bytes = 0;
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-}
 
 /// Translates the message ids of one ACK from excerpts (batches filtered by a selector) to the
 /// stored entries.
@@ -160,10 +69,10 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
             return None;
         }
         self.read_chunks.sort_unstable();
-        let selection = self.sub.selection.as_ref();
+        let chunks = self.sub.entries.chunks();
         ids.retain(|id| {
             self.read_chunks.binary_search(&id.position).is_err()
-                && selection.is_none_or(|it| !it.unfinished_chunks.contains_key(&id.position))
+                && chunks.is_none_or(|it| !it.is_incomplete(id.position))
         });
         Some(UNKNOWN)
     }
@@ -184,7 +93,7 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
         let named = super::ordered_ids::original(std::mem::replace(&mut id.position, at));
         let consumer = &sub.consumers[self.consumer];
         let is_held = match sub.dispatcher.tracks_pending() {
-            true => sub.pending_acks.held_by(at, self.consumer).is_some(),
+            true => sub.entries.held().held_by(at, self.consumer).is_some(),
             false => at <= sub.read && sub.dispatcher.is_served(self.consumer),
         };
         let is_open =
@@ -205,12 +114,15 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
         let Some(selection) = sub.selection.as_mut().filter(|_| is_open) else {
             return (!is_open || named == at).then_some(());
         };
-        let mut excerpts = selection.excerpts.all.get_mut(&at).into_iter().flatten();
-        let mask = match excerpts.find(|it| it.arrival == consumer.arrival()) {
-            Some(excerpt) if excerpt.id == named => {
-                selection.rejected.add(at, excerpt.rejection.take());
-                &excerpt.mask
-            }
+        let is_own = |it: &Excerpt| it.arrival == consumer.arrival();
+        let excerpts = sub.entries.excerpts().map_or(&[][..], |it| it.of_entry(at));
+        if excerpts.iter().any(|it| is_own(it) && it.id == named) {
+            let rejection = sub.entries.take_rejection(at, consumer.arrival());
+            selection.rejected.add(at, rejection);
+        }
+        let excerpts = sub.entries.excerpts().map_or(&[][..], |it| it.of_entry(at));
+        let mask = match excerpts.iter().find(|it| is_own(it)) {
+            Some(excerpt) if excerpt.id == named => &excerpt.mask,
             None if is_held && named == at => return Some(()),
             _ if !selection.judge.cuts(consumer.group) => return (named == at).then_some(()),
             _ => {

@@ -6,10 +6,10 @@ use vela_codec::entry::Entry;
 use vela_codec::headers::Headers;
 use vela_selector::{JmsMessageFilter, SelectorEvalBudget};
 
-use super::mask::BatchIndexBitSet;
 use crate::base::keys::{FilterKey, KeyedSlab};
 use crate::context::settings::Settings;
 use crate::subscription::ack::MAX_WORDS;
+use crate::subscription::entries::batch_mask::BatchIndexBitSet;
 
 /// Number of selector evaluation steps that count as much work as dispatching one entry.
 const STEPS_OF_AN_ENTRY: usize = 32;

@@ -8,37 +8,31 @@
 
 pub(crate) mod admission;
 pub(crate) mod choice;
-mod entries;
 pub(crate) mod excerpts;
 mod judge;
-mod mask;
 pub(crate) mod ordered_ids;
-mod queue;
 mod retries;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use vela_base::invariant::broken;
 use vela_log::transactions::PendingTxnAck;
 use vela_log::{Position, TopicState};
 use vela_selector::JmsMessageFilter;
 
 use self::choice::FilteredBatchOwners;
-use self::entries::PagedPositionSet;
-use self::excerpts::FilteredBatchTracker;
 use self::judge::FilterEvaluator;
-use self::mask::BatchIndexBitSet;
-use self::queue::{QueueHeads, UnmatchedEntryQueue, UnseenRun};
 use self::retries::MessageRetryCounts;
 use super::Subscription;
-use super::ack::{PendingAckRemovalResult, messages_left};
-use super::chunks::Chunk;
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::EntryMessageInfo;
 use super::content::{DispatchHashKind, EntryContentKind, content};
 use super::dispatcher::Dispatcher;
+use super::entries::EntryTable;
+use super::entries::batch_mask::BatchIndexBitSet;
+use super::entries::excerpts::Excerpt;
+use super::entries::positions::PagedPositionSet;
+use super::entries::unselected::{QueueHeads, UnseenRun};
 use super::leftovers::DeferredDropQueue;
-use super::memory::POSITION_BYTES;
 use crate::admin::MessageFilterCounts;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
 use crate::base::keys::{ConsumerKey, FilterKey};
@@ -51,8 +45,6 @@ const PAUSED_PENDING: u64 = 1024;
 /// Bytes of per-message redelivery counts ([`MessageRetryCounts`]) that a subscription may use even
 /// when memory is full.
 const ASSURED_RETRY_BYTES: usize = 32 << 10;
-/// Maximum number of sent chunks that are tracked until their message's last chunk is sent.
-const UNFINISHED_CHUNKS_MAX: usize = 1024;
 
 /// The message ids that acknowledge filtered-out messages, and the number of those messages.
 #[derive(Default)]
@@ -83,16 +75,12 @@ pub(crate) struct MessageSelectorState {
     claims: FilteredBatchOwners,
     /// Whether the stored filter results (in `judge`) are those of the entry being dispatched.
     is_judged: bool,
-    queue: UnmatchedEntryQueue,
     /// Whether the line that is furthest behind was served last. See [`Self::alternate`].
     was_oldest: bool,
-    excerpts: FilteredBatchTracker,
     /// On Exclusive and Failover subscriptions: the entries that have no more messages for the
     /// active consumer.
     passed: PagedPositionSet,
     retries: MessageRetryCounts,
-    /// The sent chunks whose message's last chunk has not followed yet, each with that message.
-    unfinished_chunks: BTreeMap<Position, u64>,
     /// Filtered-out messages, which the topic acknowledges after the current dispatch pass or ACK.
     rejected: FilteredOutMessageAcks,
     counts: MessageFilterCounts,
@@ -105,7 +93,7 @@ pub(crate) struct MessageSelectorState {
 fn active(dispatcher: &Dispatcher) -> Option<ConsumerKey> {
     match dispatcher {
         Dispatcher::Single { single, .. } => single.active(),
-        Dispatcher::Shared(_) | Dispatcher::KeyShared(_) => None,
+        Dispatcher::Shared | Dispatcher::KeyShared(_) => None,
     }
 }
 
@@ -120,15 +108,20 @@ impl MessageSelectorState {
         it
     }
 
-    fn join(&mut self, filter: JmsMessageFilter) -> FilterKey {
+    fn join(&mut self, entries: &mut EntryTable, filter: JmsMessageFilter) -> FilterKey {
         let group = self.judge.join(filter);
-        self.queue.add_group(group);
+        entries.add_filter(group);
         group
     }
 
-    pub(super) fn leave(&mut self, consumer: &Consumer, leftovers: &mut DeferredDropQueue) {
+    pub(super) fn leave(
+        &mut self,
+        consumer: &Consumer,
+        entries: &mut EntryTable,
+        leftovers: &mut DeferredDropQueue,
+    ) {
         if self.judge.leave(consumer.group) {
-            self.queue.remove_group(consumer.group, leftovers);
+            entries.remove_filter(consumer.group, leftovers);
         }
     }
 
@@ -218,28 +211,6 @@ impl MessageSelectorState {
         self.rejected.ids.iter().map(|it| it.position)
     }
 
-    /// Returns how many of an entry's unacknowledged (`open`) messages are in the excerpt (filtered
-    /// batch) that the consumer `holder` received, or `None` if it received no excerpt.
-    pub(super) fn held(&self, at: Position, holder: ConsumerKey, open: &[i64]) -> Option<u32> {
-        Some(self.excerpts.get(at, holder)?.mask.common(open))
-    }
-
-    /// Returns whether the consumer `holder` has an excerpt (filtered batch) that contains none of
-    /// the messages that `ack_set` acknowledges.
-    pub(super) fn is_unaffected(&self, at: Position, holder: ConsumerKey, ack_set: &[i64]) -> bool {
-        self.excerpts
-            .get(at, holder)
-            .is_some_and(|it| it.mask.common(ack_set) == it.mask.len())
-    }
-
-    pub(super) fn has_excerpts(&self) -> bool {
-        self.excerpts.bytes() > 0
-    }
-
-    pub(super) fn excerpted_entries(&self) -> impl Iterator<Item = Position> {
-        self.excerpts.entries()
-    }
-
     /// Whether consumers have selectors of their own.
     pub(super) fn divides(&self) -> bool {
         self.judge.divides()
@@ -251,16 +222,10 @@ impl MessageSelectorState {
     pub(super) fn count_failure(
         &mut self,
         at: Position,
-        holder: ConsumerKey,
+        excerpt: &Excerpt,
         may_grow: bool,
     ) -> Option<bool> {
-        let mask = self
-            .excerpts
-            .get(at, holder)
-            .filter(|it| it.is_shared)?
-            .mask
-            .clone();
-        Some(self.raise_retries(at, &mask, may_grow))
+        (excerpt.is_shared).then(|| self.raise_retries(at, &excerpt.mask, may_grow))
     }
 
     /// Counts a redelivery for each message that an aborted transaction had acknowledged. Returns
@@ -303,75 +268,36 @@ impl MessageSelectorState {
         self.was_oldest
     }
 
-    /// Evaluates only the filters of the run's groups on one of its entries. If the entry has nothing
-    /// for them and stays queued, passes it and returns the run's next entry, if any. Otherwise
-    /// returns `None`, and the entry is to be dispatched.
-    pub(super) fn pass_unseen(
+    /// Evaluates only the filters of `groups` on an unselected entry. Returns whether it has nothing
+    /// for them and stays queued, or `None` if they cannot be evaluated.
+    pub(super) fn is_unwanted(
         &mut self,
         cx: &mut EngineContext,
-        run: &UnseenRun,
-        (at, data): (Position, &[u8]),
+        groups: &[FilterKey],
+        data: &[u8],
         ack_set: &[i64],
-    ) -> Option<Option<Position>> {
+    ) -> Option<bool> {
         let EntryContentKind::Messages(it) = content(data, DispatchHashKind::Nothing) else {
             return None;
         };
         let (judge, size) = (&mut self.judge, it.batch.then_some(it.count));
-        judge.examine(data, size, &run.groups, &cx.settings, &mut cx.work)?;
+        judge.examine(data, size, groups, &cx.settings, &mut cx.work)?;
         self.open.open(it.count, ack_set);
         let is_wanted = |it: &FilterKey| self.open.common(judge.matches(*it).words()) > 0;
         let kept = self.open.common(judge.kept().words());
-        if kept == 0 || run.groups.iter().any(is_wanted) {
-            return None;
+        if kept == 0 || groups.iter().any(is_wanted) {
+            return Some(false);
         }
         self.counts.rescheduled += u64::from(kept);
-        Some(self.queue.see(run, at))
-    }
-
-    pub(super) fn unqueue(&mut self, at: Position) {
-        self.queue.remove(at);
-    }
-
-    pub(super) fn is_queued(&self, at: Position) -> bool {
-        self.queue.entries().contains(at)
-    }
-
-    pub(super) fn queued(&self) -> impl Iterator<Item = Position> {
-        let next = |at: &Position| self.queue.entries().next_after(*at);
-        std::iter::successors(next(&Position::EARLIEST), next)
-    }
-
-    /// The number of entries after `passed` that wait for a consumer with a matching selector, and
-    /// whether a connected consumer may want any.
-    pub(super) fn backlog(&self, passed: Position) -> (usize, bool) {
-        (
-            self.queue.entries().len_after(passed),
-            self.queue.heads(passed, |_| true).is_some(),
-        )
-    }
-
-    /// Records that a chunk was sent to a consumer.
-    pub(super) fn note_chunk(&mut self, at: Position, chunk: Chunk) {
-        let chunks = &mut self.unfinished_chunks;
-        if chunk.is_last() {
-            return chunks.retain(|_, message| *message != chunk.message());
-        }
-        chunks.insert(at, chunk.message());
-        if chunks.len() > UNFINISHED_CHUNKS_MAX {
-            chunks.pop_first();
-        }
+        Some(true)
     }
 
     pub(super) fn remove_through(&mut self, last: Position) {
-        self.queue.remove_through(last);
-        self.excerpts.remove_through(last);
         self.passed.remove_through(last);
         self.retries.remove_through(last);
     }
 
     pub(super) fn rewind(&mut self, leftovers: &mut DeferredDropQueue) {
-        self.queue.clear(leftovers);
-        self.excerpts.clear(leftovers);
         self.passed.clear(leftovers);
     }
 
@@ -382,54 +308,11 @@ impl MessageSelectorState {
     /// Returns the memory of the selector state: the bytes that grow with the number of entries
     /// read, and the remaining bytes.
     pub(super) fn bytes(&self) -> (usize, usize) {
-        let chunks = self.unfinished_chunks.len() * POSITION_BYTES;
         (
-            self.queue.bytes() + self.excerpts.bytes() + self.passed.bytes(),
-            size_of::<Self>() + self.judge.bytes() + self.retries.bytes() + chunks,
+            self.passed.bytes(),
+            size_of::<Self>() + self.judge.bytes() + self.retries.bytes(),
         )
     }
-}
-
-/// Performs [`Subscription::release`] for each consumer that holds part of an entry. Returns
-/// `false` if there is none. When a consumer has acknowledged its whole part, the rest of the entry
-/// is dispatched again.
-#[inline(never)]
-pub(super) fn release(
-    sub: &mut Subscription,
-    at: Position,
-    whole: bool,
-    open: Option<&[i64]>,
-    released: &mut PendingAckRemovalResult,
-) -> bool {
-    let Some(selection) = &mut sub.selection else {
-        return false;
-    };
-    if whole {
-        selection.excerpts.remove(at);
-        selection.unqueue(at);
-        sub.replay.remove(&at);
-    }
-    let holders = Vec::from_iter(sub.pending_acks.holders(at).map(|it| it.owner));
-    let mut rest = None;
-    for &holder in &holders {
-        let of_excerpt = open.and_then(|open| selection.held(at, holder, open));
-        let left = of_excerpt.unwrap_or_else(|| messages_left(whole, open));
-        let Some((held, messages)) = sub.pending_acks.shrink_of(at, holder, left) else {
-            broken!("{holder:?} does not hold {at}");
-            continue;
-        };
-        released.add(holder, messages);
-        if held.open == 0 {
-            selection.excerpts.retain(at, |it| it != holder);
-            released.unblocks |= sub.dispatcher.released(holder, held.slot);
-            rest = of_excerpt.map(|_| held.slot).or(rest);
-        }
-    }
-    if let Some(slot) = rest {
-        sub.put_back(at, slot);
-        released.unblocks = true;
-    }
-    !holders.is_empty()
 }
 
 /// Frees the selector state that is no longer needed after an entry, or part of it, was
@@ -444,10 +327,9 @@ pub(super) fn acknowledged(sub: &mut Subscription, state: &TopicState, at: Posit
             selection.retries.remove(at);
         }
         Some(selection) if is_done => {
-            let excerpt = selection.excerpts.remove(at).pop();
-            selection
-                .rejected
-                .add(at, excerpt.and_then(|it| it.rejection));
+            let excerpt = sub.entries.excerpts().and_then(|it| it.of_entry(at).last());
+            (selection.rejected).add(at, excerpt.and_then(|it| it.rejection.clone()));
+            sub.entries.set_excerpt(at, None);
             selection.passed.insert(at);
         }
         _ => {}
@@ -455,14 +337,8 @@ pub(super) fn acknowledged(sub: &mut Subscription, state: &TopicState, at: Posit
 }
 
 fn is_excerpt_done(sub: &Subscription, state: &TopicState, at: Position) -> bool {
-    let both = sub.selection.as_ref().zip(sub.acks(state).ack_set(at));
-    both.is_some_and(|(selection, open)| {
-        selection
-            .excerpts
-            .of_entry(at)
-            .iter()
-            .any(|it| it.mask.common(open) == 0)
-    })
+    let both = sub.entries.excerpts().zip(sub.acks(state).ack_set(at));
+    both.is_some_and(|(all, open)| all.of_entry(at).iter().any(|it| it.mask.common(open) == 0))
 }
 
 /// The active consumer of an Exclusive or Failover subscription, if the whole backlog is of messages that it does not select.
@@ -487,8 +363,9 @@ fn ready_groups(sub: &Subscription) -> impl Fn(FilterKey) -> bool {
 /// want.
 #[inline(never)]
 pub(super) fn heads(sub: &Subscription, state: &TopicState) -> Option<QueueHeads> {
-    let queue = &sub.selection.as_ref()?.queue;
-    if queue.is_empty() || (sub.memory.holds_due() && sub.pending_acks.unacked() >= PAUSED_PENDING)
+    let queue = sub.entries.unselected()?;
+    if queue.is_empty()
+        || (sub.memory.holds_due() && sub.entries.held().unacked() >= PAUSED_PENDING)
     {
         return None;
     }
@@ -501,7 +378,7 @@ pub(super) fn unseen_run(
     state: &TopicState,
     at: Position,
 ) -> Option<UnseenRun> {
-    let queue = &sub.selection.as_ref()?.queue;
+    let queue = sub.entries.unselected()?;
     queue.unseen_run(sub.mark_delete(state), at, ready_groups(sub))
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-use super::mask::BatchIndexBitSet;
+use crate::subscription::entries::batch_mask::BatchIndexBitSet;
 
 /// Memory overhead per entry in bytes, excluding its per-message redelivery counts.
 const ENTRY_BYTES: usize = 96;

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rustc_hash::FxHashMap;
 
 use super::{ConsumerIndex, HashSlot, HashSlotAssignmentError, HashSlotRange, StickyKeySelector};
-use crate::subscription::chunks::{Chunk, UnfinishedChunkCount};
+use crate::base::chunk::{Chunk, UnfinishedChunkCount};
 use crate::subscription::leftovers::DeferredDropQueue;
 use vela_base::invariant::subtract;
 use vela_log::Position;

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::keys::DrainingHashStats;
 use super::*;
+use crate::base::chunk::Chunk;
 use crate::base::murmur::murmur3;
-use crate::subscription::chunks::Chunk;
 use vela_log::Position;
 
 fn selector(kind: u8) -> StickyKeySelector {

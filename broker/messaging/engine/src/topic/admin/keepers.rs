@@ -189,7 +189,7 @@ fn of_subscription(sub: &Subscription) -> DeletionBlockedReason {
         }
         CursorRole::Reader => DeletionBlockedReason::Reader(name),
         CursorRole::Compaction => DeletionBlockedReason::Compaction,
-        CursorRole::Durable if sub.delayed.next_time().is_some() => {
+        CursorRole::Durable if sub.entries.delayed.next_time().is_some() => {
             DeletionBlockedReason::Delayed(name)
         }
         CursorRole::Durable => DeletionBlockedReason::Subscription(Some(name)),

@@ -256,7 +256,7 @@ fn of_subscription(
         backlog,
         backlog_size,
         delayed: waiting.delayed,
-        delayed_memory: sub.delayed.memory() as u64,
+        delayed_memory: sub.entries.delayed.memory() as u64,
         in_replay: waiting.queued,
         last_expired_ms: sub.expired.last_wall_ms(now),
         last_flow_ms: sub.flowed.last_wall_ms(now),
@@ -266,7 +266,7 @@ fn of_subscription(
     let mut consumers = Vec::new();
     let keys: Vec<_> = sub.consumers.iter().map(|(key, _)| key).collect();
     for key in keys {
-        let unacked = sub.pending_acks.unacked_of(key);
+        let unacked = sub.entries.held().unacked_of(key);
         let consumer = &mut sub.consumers[key];
         let each = of_consumer(consumer, unacked, now);
         metrics.add(&each);
@@ -278,7 +278,7 @@ fn of_subscription(
             });
         }
     }
-    metrics.unacked = sub.pending_acks.unacked();
+    metrics.unacked = sub.entries.held().unacked();
     metrics.blocked = sub.blocked.into();
     metrics.throttle = sub
         .throttle

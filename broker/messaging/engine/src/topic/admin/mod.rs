@@ -320,6 +320,13 @@ fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminRespon
     if !topic.is_persistent() {
         return cx.engine.answer(responder, AdminResponse::Done);
     }
+    if super::uploads::is_any_incomplete(topic, cx.now.ms) {
+        let text = format!(
+            "topic {} was not truncated: a producer is uploading a chunked message; try again",
+            topic.name
+        );
+        return cx.engine.answer(responder, AdminResponse::Conflict(text));
+    }
     let last = topic.state.ledgers.last().unwrap_or(topic.confirmed);
     if topic
         .state

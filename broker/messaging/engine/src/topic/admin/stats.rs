@@ -72,7 +72,7 @@ pub(super) fn of_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSta
                 .as_ref()
                 .map(|it| it.counts())
                 .unwrap_or_default(),
-            delayed_memory: sub.delayed.memory() as u64,
+            delayed_memory: sub.entries.delayed.memory() as u64,
             durable: sub.cursor.is_some(),
             replicated: replicated_subscriptions::is_replicated(&topic.state, sub),
             properties: sub.properties(&topic.state),
@@ -129,7 +129,7 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
     let cursors = topic.subs.iter(roles::any).map(|(_, sub)| {
         let acks = sub.acks(&topic.state);
         let mark_delete = sub.mark_delete(&topic.state);
-        let at = sub.read.max(mark_delete);
+        let at = sub.read_position().max(mark_delete);
         let after = Position::new(at.ledger, at.entry.saturating_add(1));
         let stats = CursorStats {
             mark_delete,
@@ -142,7 +142,7 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
                 .saturating_sub(acks.backlog(ledgers, topic.confirmed)),
             // Count up to and including the next read position, as Pulsar does.
             since_first_unacked: ledgers
-                .entries_between(mark_delete, sub.read)
+                .entries_between(mark_delete, sub.read_position())
                 .saturating_add(1),
             ranges: acks.ranges().take(CursorStats::RANGES_MAX).collect(),
             ranges_total: acks.ranges().len() as u64,
@@ -186,7 +186,7 @@ fn of_subscription(
         _ => sub.sub_type().name(),
     };
     let mut keys = sub
-        .dispatcher
+        .entries
         .keys()
         .filter(|_| persistent)
         .map(|keys| keys.statistics());
@@ -202,7 +202,7 @@ fn of_subscription(
     (stats.messages_out, stats.bytes_out) = sub.delivered();
     let consumers: Vec<_> = sub.consumers.iter().map(|(index, _)| index).collect();
     for index in consumers {
-        let unacked = sub.pending_acks.unacked_of(index);
+        let unacked = sub.entries.held().unacked_of(index);
         let active = sub.dispatcher.is_active(index);
         let consumer = &mut sub.consumers[index];
         let mut each = of_consumer(consumer, unacked, now);
@@ -230,7 +230,7 @@ fn of_subscription(
         }
         stats.consumers.push(each);
     }
-    stats.unacked = sub.pending_acks.unacked();
+    stats.unacked = sub.entries.held().unacked();
     stats.blocked = sub.blocked;
     stats.throttle = sub.throttle_stats();
 }

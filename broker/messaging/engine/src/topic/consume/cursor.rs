@@ -15,7 +15,7 @@ use crate::subscription::{Subscription, roles};
 use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::reads::{self, TimeSearchPurpose};
 use crate::topic::replication::{FOREIGN_ID, is_foreign};
-use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
+use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions, uploads};
 
 /// Why the broker closes consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -148,6 +148,10 @@ pub(crate) fn finish_seek(
     to: Position,
     ack_set: &[i64],
 ) {
+    let to = match to >= topic.last_readable() && ack_set.is_empty() {
+        true => uploads::stop_before(topic, to, cx.now.ms),
+        false => to,
+    };
     replicated_subscriptions::cursor_reset(topic, cx, key);
     topic
         .reads
@@ -315,6 +319,7 @@ pub(crate) fn discard_backlogs(
     reason: Discard,
     mut count: impl FnMut(&mut Subscription, u64),
 ) {
+    let to = uploads::stop_before(topic, to, cx.now.ms);
     replicated_subscriptions::discarding(topic, cx, to);
     let (subs, mut log) = topic.subscriptions(cx.commits);
     let (to, mut moved) = (to.min(log.confirmed), Vec::new());

@@ -38,7 +38,7 @@ fn set_delay_timer(
     timers: &mut ShardTimerQueue,
     limits: &mut PerCoreLimiters,
 ) {
-    let before = sub.delayed.replace_timer(at);
+    let before = sub.entries.delayed.replace_timer(at);
     if before == at {
         return;
     }
@@ -68,9 +68,9 @@ fn plan_delayed(
     timers: &mut ShardTimerQueue,
     limits: &mut PerCoreLimiters,
 ) {
-    let deadline = sub.delayed.deadline(rule, now);
+    let deadline = sub.entries.delayed.deadline(rule, now);
     set_delay_timer(sub, key, deadline, timers, limits);
-    if sub.delayed.could_give_way(rule) {
+    if sub.entries.delayed.could_give_way(rule) {
         limits.dispensable.insert(key);
     }
 }
@@ -163,8 +163,11 @@ impl Topic {
             if recalls {
                 continue;
             }
-            let rule =
-                (sub.delayed).within_memory(rule, cx.engine, cx.limits.delayed_subscriptions);
+            let rule = (sub.entries.delayed).within_memory(
+                rule,
+                cx.engine,
+                cx.limits.delayed_subscriptions,
+            );
             if sub.throttle.is_some() {
                 cx.limits.dispatch.begin_pass(cx.engine, sub, &log, now);
             }
@@ -284,7 +287,7 @@ impl Topic {
         at: Position,
     ) {
         let (state, sub) = (&*self.state, &self.subs[key]);
-        let held = sub.pending_acks.held_by(at, consumer).map(|it| it.open);
+        let held = sub.entries.held().held_by(at, consumer).map(|it| it.open);
         let is_cached =
             self.is_persistent() && cx.commits.log.has_cached(&state.ledgers, state.id, at);
         let permits =
@@ -303,7 +306,7 @@ impl Topic {
         if self
             .subs
             .find_mut(key)
-            .is_some_and(|sub| sub.delayed.fires(at))
+            .is_some_and(|sub| sub.entries.delayed.fires(at))
         {
             subtract!(
                 cx.limits.delayed_subscriptions,
@@ -444,7 +447,7 @@ impl Topic {
     /// Removes a subscription from the core's accounting for limits, such as the count of
     /// unacknowledged messages.
     pub(crate) fn release_limits(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
-        self.subs[key].pending_acks.clear();
+        self.subs[key].entries.abandon();
         self.settle_unacked(cx, key);
         let sub = &mut self.subs[key];
         set_delay_timer(sub, (self.key, key), None, cx.timers, cx.limits);

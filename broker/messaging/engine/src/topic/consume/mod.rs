@@ -22,6 +22,7 @@ use super::{Topic, TopicContext, compaction, discards, reads, replicated_subscri
 use crate::base::discards::Discard;
 use crate::base::error_code;
 use crate::base::keys::{ConsumerKey, SubscriptionKey};
+use crate::base::murmur::murmur3;
 use crate::base::timers::TopicTimerAction;
 use crate::commit::attributes;
 use crate::context::EngineContext;
@@ -122,6 +123,7 @@ impl Topic {
             }
             Some(Err(error)) => return refuse(cx, open, error),
         }
+        self.forget_unloaded_reader(cx, &open);
         let key = match self.sub_names.get(&open.subscription) {
             Some(key) => *key,
             None => self.create_subscription(cx, &open),
@@ -148,6 +150,17 @@ impl Topic {
         }
     }
 
+    /// Ends the subscription of a reader that an unload has closed, if another reader takes its name.
+    fn forget_unloaded_reader(&mut self, cx: &mut TopicContext<'_>, open: &OpenConsumer) {
+        if let Some(&key) = self.sub_names.get(&open.subscription)
+            && let Some(name) = self.subs[key].unloaded_reader
+            && name != murmur3(open.name.as_bytes())
+            && !self.subs[key].resetting
+        {
+            self.remove_subscription(cx, key);
+        }
+    }
+
     /// Adds an admitted consumer to its subscription, and answers its SUBSCRIBE.
     fn join(
         &mut self,
@@ -167,7 +180,7 @@ impl Topic {
         if sub.consumers.len() == 1 {
             bookmark::resume(sub, &self.state);
         }
-        if crate::subscription::recall::is_in_progress(sub) || !sub.delayed.is_empty() {
+        if crate::subscription::recall::is_in_progress(sub) || !sub.entries.delayed.is_empty() {
             self.mark_dirty(cx.dirty);
         }
         cx.clients.insert(
@@ -377,7 +390,7 @@ impl Topic {
         cx.engine.output.leave(removed.outlet, who, unwritten);
         if sub.consumers.is_empty() {
             sub.idle_since = Some(cx.now.ms);
-            if sub.delayed.is_in_use() && !self.deleted {
+            if sub.entries.delayed.is_in_use() && !self.deleted {
                 let state = self.state.change(&mut cx.commits.checkpoint);
                 bookmark::renew(sub, cx.commits, state);
             }
@@ -437,6 +450,12 @@ impl Topic {
             .map(|(key, consumer)| (key, consumer.client))
             .filter(|(_, client)| except.is_none_or(|kept| kept.key() != client.key()))
             .collect();
+        if why == ConsumerDisconnectReason::Unload
+            && (sub.role, sub.sub_type()) == (CursorRole::Reader, SubType::Exclusive)
+            && let Some(reader) = sub.consumers.first()
+        {
+            self.subs[key].unloaded_reader = Some(murmur3(reader.name.as_bytes()));
+        }
         for (consumer, client) in closed {
             notify_closed(cx.engine, client, true);
             self.remove_consumer(cx, key, consumer, why != ConsumerDisconnectReason::End);

@@ -192,7 +192,7 @@ pub(super) fn expire_subscriptions(topic: &mut Topic, cx: &mut TopicContext<'_>)
         {
             // A replicated subscription's consumers may be in another cluster. Resetting the time
             // also keeps an unloaded topic from being loaded at every check.
-            sub.idle_since = sub.idle_since.map(|_| cx.now.ms);
+            sub.renew_idleness(cx.now);
         }
         if has_expired(sub, minutes, cx.now) {
             tracing::info!(topic = %topic.name, subscription = sub.name, "the subscription had no consumer for {minutes} minutes, so it is deleted");

@@ -74,11 +74,11 @@ pub(crate) fn position(reader: &Subscription) -> Position {
     let passed = reader.own.mark_delete();
     match reader.own.acked().last() {
         _ if reader.dispatcher.tracks_pending() => passed,
-        Some(acknowledged) => acknowledged.min(reader.read),
+        Some(acknowledged) => acknowledged.min(reader.read_position()),
         None if reader.reader_acknowledges || reader.advanced.has_happened() => {
-            passed.min(reader.read)
+            passed.min(reader.read_position())
         }
-        None => reader.read,
+        None => reader.read_position(),
     }
 }
 

@@ -10,16 +10,17 @@ use vela_log::DedupProducerId;
 use vela_log::attributes::ChunkMark;
 use vela_log::attributes::ProducerAttribute::LastChunk;
 
-use crate::base::murmur::murmur3;
+use crate::base::chunk::Chunk;
 use crate::commit::CommitLog;
 use crate::topic::Topic;
 
 /// Builds the deduplication record for a chunk that is about to be stored.
 fn mark_of(topic: &Topic, data: &[u8]) -> Option<ChunkMark> {
     let metadata = Entry::parse(data).ok()?.metadata_view()?;
+    let chunk = Chunk::of(&metadata)?;
     Some(ChunkMark {
-        message: (murmur3(metadata.uuid?), metadata.publish_time),
-        chunk: metadata.chunk_id?,
+        message: (chunk.uuid.stored(), metadata.publish_time),
+        chunk: chunk.index,
         at: topic.state.ledgers.next_position()?,
     })
 }

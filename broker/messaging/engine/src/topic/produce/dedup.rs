@@ -18,12 +18,12 @@
 use std::ops::RangeInclusive;
 
 use vela_base::invariant::broken;
-use vela_codec::entry::Entry;
 use vela_log::attributes::ProducerAttribute::{Floor, HasEnded};
 use vela_log::{DedupProducerId, LogRecord, Position, ProducerDedupState};
 
 use super::closing::{self, ProducerCloseReason};
 use super::{chunk_mark, heritage, overlap, overtaking, restarts, seen_ids};
+use crate::base::chunk;
 use crate::base::discards::Discard;
 use crate::base::keys::ProducerKey;
 use crate::base::lapses::DroppedGuaranteeReason;
@@ -204,16 +204,7 @@ pub(super) fn last_sequence_id(topic: &Topic, id: DedupProducerId, open: &OpenPr
 }
 
 pub(super) fn is_inner_chunk(publish: &PublishRequest) -> bool {
-    publish.send.kind == SendPayloadKind::Chunk && !is_last_chunk(publish.frame.rest())
-}
-
-/// Whether this is the last chunk of its message. An entry whose metadata is unreadable counts as one.
-fn is_last_chunk(data: &[u8]) -> bool {
-    let metadata = Entry::parse(data).ok();
-    let metadata = metadata.and_then(|entry| entry.metadata_view());
-    metadata
-        .and_then(|metadata| metadata.chunk_id.zip(metadata.num_chunks))
-        .is_none_or(|(chunk, chunks)| chunk == chunks.saturating_sub(1))
+    publish.send.kind == SendPayloadKind::Chunk && chunk::is_inner(publish.frame.rest())
 }
 
 #[cold]

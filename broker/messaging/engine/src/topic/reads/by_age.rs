@@ -103,7 +103,7 @@ impl BacklogAgeSearchState {
             topic
                 .subs
                 .values(roles::durable)
-                .any(|it| it.delayed.waits_within(old))
+                .any(|it| it.entries.delayed.waits_within(old))
         };
         if !cx.engine.settings.ttl_from_delivery_time
             && (self.has_delayed || self.old.is_some_and(waits))

@@ -5,16 +5,11 @@
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint};
 
 use super::{PendingReadRequest, PendingReadStatus, READS_PER_ROUND};
+use crate::base::chunk;
 use crate::base::discards::Discard;
 use crate::base::keys::SubscriptionKey;
-use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, discards};
-
-/// Whether an entry is a chunk, and not the last of its message.
-pub(super) fn is_inner_chunk(data: &[u8]) -> bool {
-    matches!(content(data, DispatchHashKind::Nothing), EntryContentKind::Messages(it) if it.chunk.is_some_and(|it| !it.is_last()))
-}
 
 pub(super) fn is_sealed(topic: &Topic, cx: &TopicContext<'_>) -> bool {
     topic.terminated && cx.engine.metadata.is_scalable(&topic.name)
@@ -71,7 +66,7 @@ pub(super) fn poll(
         };
         match log.commits.log.read_skipping_lost(log.state, at, &mut hint) {
             LogEntryReadResult::Miss => return PendingReadStatus::Waiting,
-            LogEntryReadResult::Entry(data) if is_inner_chunk(&data) => *after = at,
+            LogEntryReadResult::Entry(data) if chunk::is_inner(&data) => *after = at,
             LogEntryReadResult::Entry(_)
             | LogEntryReadResult::Gone
             | LogEntryReadResult::Corrupt => {

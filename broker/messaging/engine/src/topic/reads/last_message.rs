@@ -81,8 +81,7 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
             .ok()
             .and_then(|entry| entry.metadata_view())
             .unwrap_or_default();
-        let is_cut =
-            super::cut_chunks::is_sealed(topic, cx) && super::cut_chunks::is_inner_chunk(&data);
+        let is_cut = super::cut_chunks::is_sealed(topic, cx) && crate::base::chunk::is_inner(&data);
         // An empty entry is a damaged one that `vela repair` has discarded.
         if !is_cut && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
             break LastMessageResult::At(at, metadata.num_messages_in_batch);

@@ -10,12 +10,12 @@ use vela_limiter::{Charge, Kind, Owner};
 use vela_log::{CursorAckState, LogEntryReadResult, Position, SequentialReadHint};
 
 use crate::admin::{AdminResponse, MessageIdToSkip};
+use crate::base::chunk::Chunk;
 use crate::base::discards::Discard;
 use crate::base::keys::SubscriptionKey;
 use crate::commit::CommitLog;
 use crate::message::AckedId;
 use crate::subscription::ack::MAX_WORDS;
-use crate::subscription::chunks::Chunk;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, EntryMessageInfo, content};
 use crate::subscription::skip::acknowledge;
 use crate::topic::admin::preconditions::skip_refusal;
@@ -249,7 +249,7 @@ impl SkipByIdEntryReader<'_> {
             && position < end
         {
             let chunk = ready!(self.read(position))?.and_then(|it| it.chunk);
-            if chunk.is_some_and(|it| it.has_message_of(*last)) {
+            if chunk.is_some_and(|it| last.continues(it)) {
                 let ack_set = Vec::new();
                 self.found.push(AckedId { position, ack_set });
             }
@@ -285,15 +285,10 @@ impl SkipByIdEntryReader<'_> {
                     .ok()
                     .flatten()
                     .and_then(|it| it.chunk)
-                    .filter(|it| it.has_message_of(*chunk));
-                // A reopened producer repeats its uuids, so a chunk of another message next to an
-                // abandoned message can appear to belong to it.
-                let is_own = |it: &Chunk| {
-                    if *goes_back {
-                        !it.is_last()
-                    } else {
-                        !it.is_first()
-                    }
+                    .filter(|it| it.uuid == chunk.uuid);
+                let is_own = |it: &Chunk| match *goes_back {
+                    true => chunk.continues(*it),
+                    false => it.continues(*chunk),
                 };
                 self.found.extend(found.filter(is_own).map(|_| AckedId {
                     position,

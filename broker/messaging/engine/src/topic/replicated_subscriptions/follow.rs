@@ -66,7 +66,7 @@ pub(super) fn on_update(
     let sub = &mut topic.subs[key];
     let (cursor, has_consumers) = (sub.mark_delete(&topic.state), !sub.consumers.is_empty());
     // A subscription that is in use in another cluster does not expire.
-    sub.idle_since = sub.idle_since.map(|_| cx.now.ms);
+    sub.renew_idleness(cx.now);
     if !is_new && !this.members.get(&key).is_some_and(|it| it.replicated) {
         if !this.members.contains_key(&key) {
             tracing::warn!(topic = %topic.name, cluster = source, subscription = name, "a subscription does not follow the other cluster until its replicatedSubscriptionStatus is set here too");

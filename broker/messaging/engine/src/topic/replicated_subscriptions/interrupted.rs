@@ -7,15 +7,14 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use vela_codec::entry::Entry;
 use vela_log::Position;
 
 use super::controller::ReplicatedSubsController;
 use super::store::{self, Key};
+use crate::base::chunk::Chunk;
 use crate::base::lapses::DroppedGuaranteeReason;
 use crate::base::murmur::murmur3;
 use crate::subscription::Subscription;
-use crate::subscription::chunks::Chunk;
 use crate::subscription::content::{DispatchHashKind, EntryContentKind, content};
 use crate::topic::{Topic, TopicContext};
 
@@ -84,21 +83,15 @@ pub(super) fn load(topic: &Topic) -> PartialChunkedMessageList {
     all.into_iter().map(|it| (it.id, it)).collect()
 }
 
-/// Returns the id of an entry's chunked message and its chunk information, or `None` if the entry
-/// is not a chunk.
-pub(super) fn chunk_of(data: &[u8]) -> Option<(u32, Chunk)> {
-    let metadata = Entry::parse(data).ok()?.metadata_view()?;
-    Some((murmur3(metadata.uuid?), Chunk::of(&metadata)?))
-}
-
 /// Records that a chunk from a remote replicator was stored at `at`.
 pub(super) fn arrived(
     this: &mut ReplicatedSubsController,
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
-    (id, chunk): (u32, Chunk),
+    chunk: Chunk,
     (at, data): (Position, &[u8]),
 ) {
+    let id = chunk.uuid.stored();
     let mut message = match this.interrupted.remove(&id) {
         Some(known) => known,
         None if chunk.is_last() => return,

@@ -41,6 +41,7 @@ use self::marker::ReplicatedSubMarker;
 use super::reads::PendingReadStatus;
 use super::{Topic, TopicContext, replication};
 use crate::admin::AdminResponse;
+use crate::base::chunk::Chunk;
 use crate::base::keys::{ProducerKey, SubscriptionKey};
 use crate::message::ReplicatorDedupMode;
 use crate::subscription::{Subscription, roles};
@@ -213,7 +214,7 @@ pub(super) fn received(
         return;
     };
     this.arrived(at);
-    if let Some((at, chunk)) = at.zip(interrupted::chunk_of(data)) {
+    if let Some((at, chunk)) = at.zip(Chunk::of_entry(data)) {
         with(topic, cx, |this, topic, cx| {
             interrupted::arrived(this, topic, cx, chunk, (at, data))
         });

@@ -225,9 +225,9 @@ pub(super) fn finish(
     for (key, held) in held.iter().filter(|_| decision == TxnDecision::Committed) {
         let consumption = CursorAckSnapshot::begin(topic, cx, *key, held.is_cumulative());
         let (subs, mut log) = topic.subscriptions(cx.commits);
-        reservations::commit(&mut subs[*key], cx.engine, &mut log, held, cx.now);
+        let named = reservations::commit(&mut subs[*key], cx.engine, &mut log, held, cx.now);
         if let Some(it) = consumption {
-            it.end(topic, cx, held.positions());
+            it.end(topic, cx, named);
         }
     }
     change(topic, cx, &TxnStateChange::Ended { txn, decision });

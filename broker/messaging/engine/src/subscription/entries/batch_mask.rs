@@ -5,7 +5,7 @@ use vela_log::Position;
 use crate::base::murmur::murmur3;
 
 #[derive(Clone, Default, Debug)]
-pub(super) struct BatchIndexBitSet {
+pub(crate) struct BatchIndexBitSet {
     words: Vec<i64>,
     /// The number of messages in the entry. No bit at or above this index is set.
     size: u32,
@@ -19,7 +19,7 @@ fn has(words: &[i64], index: u32) -> bool {
 
 impl BatchIndexBitSet {
     /// Resets the mask to the empty set for an entry of `size` messages.
-    pub(super) fn clear(&mut self, size: u32) {
+    pub(crate) fn clear(&mut self, size: u32) {
         self.words.clear();
         self.words.resize(size.div_ceil(64) as usize, 0);
         self.size = size;
@@ -27,7 +27,7 @@ impl BatchIndexBitSet {
 
     /// Sets the mask to the messages that a delivery's `ack_set` leaves unacknowledged, or to all
     /// messages if `ack_set` is empty.
-    pub(super) fn open(&mut self, size: u32, ack_set: &[i64]) {
+    pub(crate) fn open(&mut self, size: u32, ack_set: &[i64]) {
         self.clear(size);
         (0..size)
             .filter(|it| ack_set.is_empty() || has(ack_set, *it))
@@ -36,41 +36,41 @@ impl BatchIndexBitSet {
 
     /// Returns a new mask of the messages that a delivery's `ack_set` leaves unacknowledged. See
     /// [`Self::open`].
-    pub(super) fn left_by(size: u32, ack_set: &[i64]) -> Self {
+    pub(crate) fn left_by(size: u32, ack_set: &[i64]) -> Self {
         let mut mask = BatchIndexBitSet::default();
         mask.open(size, ack_set);
         mask
     }
 
     /// Returns the messages that an ACK with this ack set acknowledges.
-    pub(super) fn taken_by(size: u32, ack_set: &[i64]) -> Self {
+    pub(crate) fn taken_by(size: u32, ack_set: &[i64]) -> Self {
         BatchIndexBitSet::of(size, (0..size).map(|it| !has(ack_set, it)))
     }
 
-    pub(super) fn insert(&mut self, index: u32) {
+    pub(crate) fn insert(&mut self, index: u32) {
         if let Some(word) = self.words.get_mut(index as usize / 64) {
             *word |= 1 << (index % 64);
         }
     }
 
-    pub(super) fn size(&self) -> u32 {
+    pub(crate) fn size(&self) -> u32 {
         self.size
     }
 
-    pub(super) fn words(&self) -> &[i64] {
+    pub(crate) fn words(&self) -> &[i64] {
         &self.words
     }
 
-    pub(super) fn len(&self) -> u32 {
+    pub(crate) fn len(&self) -> u32 {
         self.common(&self.words)
     }
 
-    pub(super) fn is_all(&self) -> bool {
+    pub(crate) fn is_all(&self) -> bool {
         self.len() == self.size
     }
 
     /// Returns the number of messages that are in both this mask and `other`.
-    pub(super) fn common(&self, other: &[i64]) -> u32 {
+    pub(crate) fn common(&self, other: &[i64]) -> u32 {
         self.words
             .iter()
             .zip(other)
@@ -78,7 +78,7 @@ impl BatchIndexBitSet {
             .sum()
     }
 
-    pub(super) fn without(&self, other: &BatchIndexBitSet) -> Vec<i64> {
+    pub(crate) fn without(&self, other: &BatchIndexBitSet) -> Vec<i64> {
         self.words
             .iter()
             .zip(&other.words)
@@ -86,14 +86,14 @@ impl BatchIndexBitSet {
             .collect()
     }
 
-    pub(super) fn remove(&mut self, other: &BatchIndexBitSet) {
+    pub(crate) fn remove(&mut self, other: &BatchIndexBitSet) {
         self.words
             .iter_mut()
             .zip(&other.words)
             .for_each(|(a, b)| *a &= !b);
     }
 
-    pub(super) fn add(&mut self, other: &BatchIndexBitSet) {
+    pub(crate) fn add(&mut self, other: &BatchIndexBitSet) {
         self.words
             .iter_mut()
             .zip(&other.words)
@@ -102,8 +102,8 @@ impl BatchIndexBitSet {
 
     /// Returns the message id for a batch that a selector has reduced to these messages. The id
     /// contains a hash of this set. Applications may store the id, so the hash function must not
-    /// change. The hash 0 stands for the [whole entry](super::ordered_ids).
-    pub(super) fn excerpt_id(&self, at: Position) -> Position {
+    /// change. The hash 0 stands for the [whole entry](crate::subscription::selection::ordered_ids).
+    pub(crate) fn excerpt_id(&self, at: Position) -> Position {
         at.of_excerpt(
             1 | murmur3(&Vec::from_iter(
                 self.words.iter().flat_map(|it| it.to_le_bytes()),
@@ -111,7 +111,7 @@ impl BatchIndexBitSet {
         )
     }
 
-    pub(super) fn bits(&self) -> impl Iterator<Item = bool> {
+    pub(crate) fn bits(&self) -> impl Iterator<Item = bool> {
         (0..self.size).map(|it| has(&self.words, it))
     }
 
@@ -127,7 +127,7 @@ impl BatchIndexBitSet {
 
     /// Converts the entry's unacknowledged messages, `open`, into the ack set of a batch that
     /// contains only this mask's messages.
-    pub(super) fn narrow(&self, open: &BatchIndexBitSet) -> Vec<i64> {
+    pub(crate) fn narrow(&self, open: &BatchIndexBitSet) -> Vec<i64> {
         let set = BatchIndexBitSet::of(
             self.len(),
             self.bits()
@@ -140,7 +140,7 @@ impl BatchIndexBitSet {
 
     /// Converts an ack set for a batch of only this mask's messages into an ack set for the whole
     /// stored entry.
-    pub(super) fn widen(&self, ack_set: &[i64]) -> Vec<i64> {
+    pub(crate) fn widen(&self, ack_set: &[i64]) -> Vec<i64> {
         let mut left = (0..).map(|it| has(ack_set, it));
         BatchIndexBitSet::of(
             self.size,
@@ -151,7 +151,7 @@ impl BatchIndexBitSet {
     }
 
     /// Returns the ack set that acknowledges this mask's messages that are not in `kept`.
-    pub(super) fn rejecting(&self, kept: &BatchIndexBitSet) -> Vec<i64> {
+    pub(crate) fn rejecting(&self, kept: &BatchIndexBitSet) -> Vec<i64> {
         if self.is_all() && kept.len() == 0 {
             return Vec::new();
         }

@@ -11,7 +11,7 @@ use crate::subscription::leftovers::DeferredDropQueue;
 const PAGE_BYTES: usize = 56;
 
 #[derive(Default, Debug)]
-pub(super) struct PagedPositionSet {
+pub(crate) struct PagedPositionSet {
     /// Pages of 64 consecutive positions, with one bit per entry, keyed by their first position. No
     /// page is empty.
     pages: BTreeMap<Position, u64>,
@@ -26,16 +26,16 @@ fn locate(at: Position) -> (Position, u64) {
 }
 
 impl PagedPositionSet {
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.pages.len() * PAGE_BYTES
     }
 
-    pub(super) fn contains(&self, at: Position) -> bool {
+    pub(crate) fn contains(&self, at: Position) -> bool {
         let (page, bit) = locate(at);
         self.pages.get(&page).is_some_and(|it| it & bit != 0)
     }
 
-    pub(super) fn insert(&mut self, at: Position) {
+    pub(crate) fn insert(&mut self, at: Position) {
         let (page, bit) = locate(at);
         let bits = self.pages.entry(page).or_default();
         self.len += usize::from(*bits & bit == 0);
@@ -43,7 +43,7 @@ impl PagedPositionSet {
     }
 
     /// Removes a position. Returns `false` if it was not in the set.
-    pub(super) fn remove(&mut self, at: Position) -> bool {
+    pub(crate) fn remove(&mut self, at: Position) -> bool {
         let (page, bit) = locate(at);
         self.remove_bits(page, bit) > 0
     }
@@ -78,7 +78,7 @@ impl PagedPositionSet {
         pages.filter(|it| it.1 != 0)
     }
 
-    pub(super) fn remove_through(&mut self, last: Position) {
+    pub(crate) fn remove_through(&mut self, last: Position) {
         loop {
             let Some((page, bits)) = self.through(last).next() else {
                 return;
@@ -87,7 +87,7 @@ impl PagedPositionSet {
         }
     }
 
-    pub(super) fn len_after(&self, last: Position) -> usize {
+    pub(crate) fn len_after(&self, last: Position) -> usize {
         self.len
             - self
                 .through(last)
@@ -95,7 +95,7 @@ impl PagedPositionSet {
                 .sum::<usize>()
     }
 
-    pub(super) fn next_after(&self, last: Position) -> Option<Position> {
+    pub(crate) fn next_after(&self, last: Position) -> Option<Position> {
         let (start, bit) = locate(last);
         self.pages.range(start..).find_map(|(page, bits)| {
             let bits = if *page == start {
@@ -108,7 +108,12 @@ impl PagedPositionSet {
         })
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Position> {
+        let first = self.next_after(Position::EARLIEST);
+        std::iter::successors(first, |at| self.next_after(*at))
+    }
+
+    pub(crate) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         leftovers.take(&mut self.pages);
         self.len = 0;
     }

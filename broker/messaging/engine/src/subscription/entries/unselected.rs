@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use vela_log::Position;
 
-use super::entries::PagedPositionSet;
+use super::positions::PagedPositionSet;
 use crate::base::keys::FilterKey;
 use crate::subscription::leftovers::DeferredDropQueue;
 
@@ -61,12 +61,12 @@ pub(crate) struct QueueHeads {
 
 /// Consecutive queued entries that the same ready groups have not seen.
 pub(crate) struct UnseenRun {
-    pub(super) groups: Vec<FilterKey>,
+    pub(crate) groups: Vec<FilterKey>,
     last: Position,
 }
 
 #[derive(Default)]
-pub(super) struct UnmatchedEntryQueue {
+pub(crate) struct UnmatchedEntryQueue {
     all: PagedPositionSet,
     last: Option<Position>,
     lines: BTreeMap<FilterKey, FilterGroupQueue>,
@@ -76,12 +76,16 @@ pub(super) struct UnmatchedEntryQueue {
 }
 
 impl UnmatchedEntryQueue {
-    pub(super) fn entries(&self) -> &PagedPositionSet {
+    pub(crate) fn entries(&self) -> &PagedPositionSet {
         &self.all
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.all.bytes() == 0
+    }
+
+    pub(super) fn has_groups(&self) -> bool {
+        !self.lines.is_empty()
     }
 
     fn everything(&self) -> UnseenRange {
@@ -136,7 +140,7 @@ impl UnmatchedEntryQueue {
 
     /// Returns where dispatch can continue after `passed`, or `None` if no queued entry is of
     /// interest to a ready consumer.
-    pub(super) fn heads(
+    pub(crate) fn heads(
         &self,
         passed: Position,
         is_ready: impl Fn(FilterKey) -> bool,
@@ -158,7 +162,7 @@ impl UnmatchedEntryQueue {
     }
 
     /// Returns whether a group's line has an entry between `passed` and `at`.
-    pub(super) fn is_behind(&self, group: FilterKey, passed: Position, at: Position) -> bool {
+    pub(crate) fn is_behind(&self, group: FilterKey, passed: Position, at: Position) -> bool {
         let line = self.lines.get(&group);
         line.and_then(|it| it.head(&self.all, passed))
             .is_some_and(|head| head < at)
@@ -166,7 +170,7 @@ impl UnmatchedEntryQueue {
 
     /// Returns the run that starts with `at`, if that is the next unseen entry of a ready group. The
     /// run ends where another group's begins, so that the two share their reads from there.
-    pub(super) fn unseen_run(
+    pub(crate) fn unseen_run(
         &self,
         passed: Position,
         at: Position,

@@ -9,10 +9,10 @@ mod holders;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use super::memory::POSITION_BYTES;
-use super::permits::Permits;
-use super::sticky::HashSlot;
 use crate::base::keys::{ConsumerKey, SlabKey};
+use crate::subscription::memory::POSITION_BYTES;
+use crate::subscription::permits::Permits;
+use crate::subscription::sticky::HashSlot;
 use vela_base::invariant::{broken, subtract};
 use vela_log::Position;
 
@@ -62,9 +62,9 @@ pub(crate) struct PendingAckEntry {
     pub(crate) slot: HashSlot,
 }
 
-/// The reason why all of a consumer's pending entries are [requeued](super::recall).
+/// The reason why all of a consumer's pending entries are [requeued](crate::subscription::recall).
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(super) enum PendingAckRequeueReason {
+pub(crate) enum PendingAckRequeueReason {
     /// The consumer has left.
     Left,
     /// The consumer has requested redelivery.
@@ -226,7 +226,7 @@ impl PendingAcks {
     /// Records an entry as pending at a consumer, and returns the consumer's new number of
     /// unacknowledged messages. Returns `None` and changes nothing if the entry is already pending.
     #[inline(always)]
-    pub(crate) fn admit(
+    pub(super) fn admit(
         &mut self,
         position: Position,
         owner: ConsumerKey,
@@ -275,14 +275,14 @@ impl PendingAcks {
     }
 
     /// The pending entries, in order.
-    pub(super) fn positions(&self) -> impl Iterator<Item = Position> {
+    pub(crate) fn positions(&self) -> impl Iterator<Item = Position> {
         self.pages
             .iter()
             .flat_map(|(first, page)| positions_of(*first, page.mask))
     }
 
     /// Returns the oldest `count` entries that are pending at a consumer.
-    pub(super) fn oldest_of(&self, owner: ConsumerKey, count: usize) -> Vec<Position> {
+    pub(crate) fn oldest_of(&self, owner: ConsumerKey, count: usize) -> Vec<Position> {
         let pages = self.shares.get(owner).into_iter().flat_map(|it| &it.pages);
         pages
             .flat_map(|(first, mask)| positions_of(*first, *mask))
@@ -292,7 +292,7 @@ impl PendingAcks {
 
     /// Leaves at most `open` messages of an entry unacknowledged, and removes it at 0. Returns its record and the
     /// number of messages that this freed.
-    pub(crate) fn shrink(
+    pub(super) fn shrink(
         &mut self,
         position: Position,
         open: u32,
@@ -313,7 +313,7 @@ impl PendingAcks {
     }
 
     /// Removes an entry, if `owner` holds it.
-    pub(crate) fn take(
+    pub(super) fn take(
         &mut self,
         position: Position,
         owner: ConsumerKey,
@@ -324,7 +324,7 @@ impl PendingAcks {
     }
 
     /// Removes the entries from `first` to `last` of one ledger, and hands them to `each` in order.
-    pub(crate) fn take_run(
+    pub(super) fn take_run(
         &mut self,
         first: Position,
         last: Position,
@@ -387,7 +387,7 @@ impl PendingAcks {
     }
 
     /// Removes all entries up to and including `to`.
-    pub(crate) fn take_through(&mut self, to: Position) -> Vec<PendingAckEntry> {
+    pub(super) fn take_through(&mut self, to: Position) -> Vec<PendingAckEntry> {
         let (last, bit) = locate(to);
         let mut taken = self.take_further_through(to);
         while let Some((&first, _)) = self.pages.range(..last).next() {
@@ -455,7 +455,7 @@ impl PendingAcks {
 
     /// Returns whether any entry has ever been pending. The first entry allocates the B-tree and
     /// the list of consumers, which then stay allocated.
-    pub(super) fn is_allocated(&self) -> bool {
+    pub(crate) fn is_allocated(&self) -> bool {
         self.shares.by_owner.capacity() > 0
     }
 
@@ -469,12 +469,12 @@ impl PendingAcks {
         pages * PAGE_BYTES + entries * size_of::<PendingAckEntry>() + masks * POSITION_BYTES
     }
 
-    pub(crate) fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         *self = PendingAcks::default();
     }
 
     /// Checks that the pending entries and the per-consumer counts are consistent.
-    pub(crate) fn audit(&self) -> Result<(), String> {
+    pub(super) fn audit(&self) -> Result<(), String> {
         let mut shares = ConsumerPendingAckMap::default();
         for (first, page) in &self.pages {
             if page.mask == 0 || page.mask.count_ones() as usize != page.held.len() {

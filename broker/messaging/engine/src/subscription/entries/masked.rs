@@ -11,16 +11,17 @@ use std::collections::BTreeMap;
 
 use vela_log::{Position, TopicState};
 
-use super::Subscription;
-use super::ack::MAX_WORDS;
-use super::memory::POSITION_BYTES;
-use super::reservations::{taken, takes_any};
+use super::{EntryTable, Released};
 use crate::message::AckedId;
+use crate::subscription::Subscription;
+use crate::subscription::ack::MAX_WORDS;
+use crate::subscription::memory::POSITION_BYTES;
+use crate::subscription::reservations::{taken, takes_any};
 
 /// The batches that were delivered with masked messages, and whose other messages are not all
 /// acknowledged yet.
 #[derive(Default)]
-pub(crate) struct MaskedBatches {
+pub(super) struct MaskedBatches {
     all: BTreeMap<Position, MaskedBatch>,
     words: usize,
 }
@@ -36,8 +37,8 @@ struct MaskedBatch {
 }
 
 impl MaskedBatches {
-    pub(super) fn contains(&self, at: Position) -> bool {
-        self.all.contains_key(&at)
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
     }
 
     fn remove(&mut self, at: Position) -> Option<MaskedBatch> {
@@ -53,7 +54,24 @@ impl MaskedBatches {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        size_of::<Self>() + self.all.len() * 4 * POSITION_BYTES + self.words * size_of::<i64>()
+        self.all.len() * 4 * POSITION_BYTES + self.words * size_of::<i64>()
+    }
+}
+
+impl EntryTable {
+    #[inline]
+    fn masked(&self) -> Option<&BTreeMap<Position, MaskedBatch>> {
+        Some(&self.extension.as_ref()?.masked.all).filter(|it| !it.is_empty())
+    }
+
+    #[inline]
+    pub(crate) fn is_masked(&self, at: Position) -> bool {
+        self.masked().is_some_and(|it| it.contains_key(&at))
+    }
+
+    /// Drops all masks, when the cursor is reset.
+    pub(crate) fn unmask(&mut self) {
+        (self.extension.iter_mut()).for_each(|it| it.masked = MaskedBatches::default());
     }
 }
 
@@ -83,7 +101,7 @@ fn reserved(sub: &Subscription, state: &TopicState, at: Position) -> Vec<i64> {
 
 /// Records that a batch of `count` messages is delivered with only its `unreserved` messages.
 #[cold]
-pub(super) fn note_delivery(
+pub(crate) fn note_delivery(
     sub: &mut Subscription,
     state: &TopicState,
     at: Position,
@@ -91,7 +109,7 @@ pub(super) fn note_delivery(
     unreserved: &[i64],
 ) {
     // With selectors, a delivery omits reserved messages and has its own message id.
-    if sub.selection.as_ref().is_some_and(|it| it.divides()) {
+    if sub.is_divided() {
         return;
     }
     let open = sub.acks(state).ack_set(at);
@@ -100,7 +118,7 @@ pub(super) fn note_delivery(
         let open = open.map_or(-1, |it| it.get(index).copied().unwrap_or(0));
         open & taken(unreserved, count, index)
     }));
-    let batches = sub.masked.get_or_insert_default();
+    let batches = &mut sub.entries.extend().masked;
     let batch = batches.all.entry(at).or_default();
     batch.size = count;
     batches.words += masked.len().saturating_sub(batch.masked.len());
@@ -110,8 +128,8 @@ pub(super) fn note_delivery(
 
 /// Removes the reserved and the masked messages from the sorted ids of an individual ACK.
 #[inline]
-pub(super) fn exclude(sub: &mut Subscription, state: &TopicState, ids: &mut Vec<AckedId>) {
-    if state.transactions.is_none() && sub.masked.is_none() {
+pub(crate) fn exclude(sub: &mut Subscription, state: &TopicState, ids: &mut Vec<AckedId>) {
+    if state.transactions.is_none() && sub.entries.masked().is_none() {
         return;
     }
     // Merge the ids of each batch first. Otherwise an ACK that repeats an id would grow by a whole
@@ -128,7 +146,7 @@ pub(super) fn exclude(sub: &mut Subscription, state: &TopicState, ids: &mut Vec<
     for id in ids {
         let reserved = reserved(sub, state, id.position);
         extend(&mut id.ack_set, reserved.into_iter());
-        let batches = sub.masked.as_mut();
+        let batches = sub.entries.extension.as_mut().map(|it| &mut it.masked);
         if let Some(batch) = batches.and_then(|it| it.all.get_mut(&id.position)) {
             batch.is_withheld |= takes_any(&id.ack_set, &batch.masked);
             extend(&mut id.ack_set, batch.masked.iter().copied());
@@ -136,12 +154,12 @@ pub(super) fn exclude(sub: &mut Subscription, state: &TopicState, ids: &mut Vec<
     }
 }
 
-/// Forgets a batch of which only masked messages are left. Returns `true` if those are to be
-/// delivered again.
+/// Forgets a batch of which only masked messages are left, and has those delivered again if an ACK
+/// has named them.
 #[cold]
-pub(super) fn settle(sub: &mut Subscription, state: &TopicState, at: Position) -> bool {
-    let Some(batch) = sub.masked.as_ref().and_then(|it| it.all.get(&at)) else {
-        return false;
+pub(crate) fn settle(sub: &mut Subscription, state: &TopicState, at: Position, out: &mut Released) {
+    let Some(batch) = sub.entries.masked().and_then(|it| it.get(&at)) else {
+        return;
     };
     let (acks, is_withheld) = (sub.acks(state), batch.is_withheld);
     let is_acked = acks.is_acked(at);
@@ -150,21 +168,17 @@ pub(super) fn settle(sub: &mut Subscription, state: &TopicState, at: Position) -
         None => (0..batch.masked.len()).any(|it| taken(&batch.masked, batch.size, it) != 0),
     };
     if has_rest && !is_acked {
-        return false;
+        return;
     }
-    sub.masked.as_mut().and_then(|it| it.remove(at));
-    sub.masked.take_if(|it| it.all.is_empty());
+    let entries = &mut sub.entries;
+    entries.extend().masked.remove(at);
     if is_acked || !is_withheld || at > sub.read {
-        return false;
+        return;
     }
-    match sub.pending_acks.get(at).copied() {
-        Some(held) => {
-            sub.pending_acks.take(at, held.owner);
-            sub.dispatcher.released(held.owner, held.slot);
-            sub.put_back(at, held.slot);
-        }
-        None if !sub.is_in_flight(at) => _ = sub.replay.insert(at),
+    match entries.held.get(at).map(|it| it.owner) {
+        Some(holder) => entries.take_back(at, holder, |_, _| out.holders.push(holder)),
+        None if entries.state(at).is_none() => entries.give_back(at),
         None => {}
     }
-    true
+    out.unblocks = true;
 }

@@ -23,7 +23,7 @@ impl PendingAcks {
     /// Records that a further consumer holds `open` messages of a pending batch, and returns that
     /// consumer's number of unacknowledged messages.
     #[cold]
-    pub(crate) fn add_holder(
+    pub(in super::super) fn add_holder(
         &mut self,
         at: Position,
         owner: ConsumerKey,
@@ -41,7 +41,7 @@ impl PendingAcks {
 
     /// Reduces the unacknowledged messages of an entry, like [`Self::shrink`], for one of the
     /// several consumers that hold parts of it.
-    pub(crate) fn shrink_of(
+    pub(in super::super) fn shrink_of(
         &mut self,
         at: Position,
         owner: ConsumerKey,
