@@ -153,19 +153,24 @@ impl<'a> Entry<'a> {
     /// decompressed.
     #[must_use]
     pub fn unpack_batch(&self, limit: usize) -> Option<(Cow<'a, [u8]>, i32)> {
-        let metadata = self.metadata_view()?;
-        let count = metadata.num_messages_in_batch?;
-        if metadata.encryption_keys > 0 {
-            return None;
-        }
-        let payload = match CompressionType::try_from(metadata.compression).ok()? {
-            CompressionType::None => Cow::Borrowed(self.payload),
-            compression => {
-                let announced = metadata.uncompressed_size as usize;
-                Cow::Owned(decompress(compression, self.payload, announced, limit).ok()?)
-            }
-        };
-        Some((payload, count))
+        let count = self.metadata_view()?.num_messages_in_batch?;
+        Some((self.unpack(limit)?, count))
+    }
+
+    /// Returns the payload, decompressed to at most `limit` bytes. Returns `None` if the entry is
+    /// encrypted, or cannot be decompressed.
+    #[must_use]
+    pub fn unpack(&self, limit: usize) -> Option<Cow<'a, [u8]>> {
+        let metadata = self.metadata_view().filter(|it| it.encryption_keys == 0)?;
+        Some(
+            match CompressionType::try_from(metadata.compression).ok()? {
+                CompressionType::None => Cow::Borrowed(self.payload),
+                compression => {
+                    let announced = metadata.uncompressed_size as usize;
+                    Cow::Owned(decompress(compression, self.payload, announced, limit).ok()?)
+                }
+            },
+        )
     }
 
     /// Decodes the broker entry metadata, if it is present and valid.

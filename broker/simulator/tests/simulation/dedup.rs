@@ -145,14 +145,11 @@ fn names_and_ids_outlive_connections_crashes_and_restarts() {
         let mut client = ScriptedClient::connect(&mut world, 0);
         let last = open(&mut world, &mut client, &topic, 1, "p");
         assert_eq!(last, next as i64 - 1);
-        for sequence in next.saturating_sub(2)..next {
-            one(&mut world, &client, 1, sequence);
+        for id in next.saturating_sub(2)..next + 10 {
+            let text = format!("m{id}").repeat(if id.is_multiple_of(3) { 300 } else { 1 });
+            send(&mut world, &client, 1, (id, None), None, &text);
         }
-        for _ in 0..10 {
-            let text = format!("m{next}").repeat(if next.is_multiple_of(3) { 300 } else { 1 });
-            send(&mut world, &client, 1, (next, None), None, &text);
-            next += 1;
-        }
+        next += 10;
         let answers = receipts(&mut world, &mut client);
         let fresh = answers.iter().filter(|(_, stored)| *stored).count();
         assert_eq!(

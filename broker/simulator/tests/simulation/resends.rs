@@ -248,6 +248,29 @@ fn ids_below_the_lowest_stored_one_are_new() {
     }
 }
 
+/// A library that counts for all partitions together starts at another id on each of them.
+#[test]
+fn a_restart_is_noticed_whichever_ids_a_partition_gets() {
+    for seed in seeds(50) {
+        let (rng, (mut world, topic)) = (&mut Rng::new(seed), world(true, Format::NEWEST));
+        let (partitions, mut sent) = (rng.range(1, 6), Vec::new());
+        for process in 0..3 {
+            let ids = Vec::from_iter((rng.below(3)..150).filter(|_| rng.one_in(partitions)));
+            for is_new in [true, false] {
+                let mut client = connect(&mut world, &topic, "p");
+                for id in &ids {
+                    let text = format!("{process}-{id}");
+                    let answers = publish(&mut world, &mut client, *id, &[&text]);
+                    assert_eq!(answers, [is_new], "{text}; VELA_SIM_SEED={seed}");
+                    sent.extend(is_new.then_some(text));
+                }
+                world.crash(|_, _| TornWrite::Nothing);
+            }
+        }
+        assert_eq!(stored(&mut world, &topic), sent, "VELA_SIM_SEED={seed}");
+    }
+}
+
 #[test]
 fn a_cpp_producer_may_reconnect_twice_before_its_first_receipt() {
     let (mut world, topic) = world(true, Format::NEWEST);

@@ -84,7 +84,7 @@ fn of_producer(attribute: &Producer) -> Option<(&'static str, Vec<u8>)> {
             let value = it.iter().flat_map(|it| listed(&[it.highest], &it.gaps));
             ("seen", value.collect())
         }
-        Producer::FirstMessages(_) => return None,
+        Producer::FirstMessages(_) | Producer::LowestMessages(_) => return None,
     })
 }
 

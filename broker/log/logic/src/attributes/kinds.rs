@@ -74,6 +74,8 @@ attributes! {
         9 Skipped skipped: Option<SkippedIds>,
         /// The messages at which a producer may begin its sequence ids again. From format 12 on.
         10 FirstMessages first_messages: Option<FirstMessages>,
+        /// The first few messages by sequence id, if all of them are known. From format 12 on.
+        11 LowestMessages lowest_messages: Option<Vec<MessageDigest>>,
     }
 }
 

@@ -12,9 +12,9 @@ use vela_proto::ServerError;
 pub(crate) const CONNECTION: u64 = 1024;
 /// Estimated kernel memory of a connection, excluding socket buffers.
 pub(crate) const SOCKET: u64 = 4096;
-/// Estimated bytes of the skipped sequence ids and the chunked message progress that deduplication
-/// may keep for a producer.
-pub(crate) const SEQUENCE_STATE: u64 = 768;
+/// Estimated bytes of the skipped sequence ids, the digests and the chunked message progress that
+/// deduplication may keep for a producer.
+pub(crate) const SEQUENCE_STATE: u64 = 1024;
 /// Estimated bytes of a producer, excluding its strings.
 pub(crate) const PRODUCER: u64 = 1024;
 /// Estimated bytes of a consumer, excluding its strings.

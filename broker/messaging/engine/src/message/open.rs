@@ -45,6 +45,8 @@ pub struct OpenProducer {
     /// Whether this is a C++ client reconnecting with the application's name. It renumbers likewise,
     /// but must be told its true last sequence id.
     pub may_repeat_ids: bool,
+    /// Whether the library is not known to continue after the last sequence id that it is told.
+    pub may_restart_ids: bool,
     /// Whether this is the Go client, which may send a delayed message after a batch with higher
     /// sequence ids.
     pub delays_late: bool,

@@ -194,6 +194,7 @@ impl Session {
             may_repeat_ids: self.conn.peer.is_cpp()
                 && producer.epoch > Some(0)
                 && producer.user_provided_producer_name != Some(false),
+            may_restart_ids: !self.conn.peer.is_official() && !self.conn.peer.is_vela(),
             delays_late: self.conn.peer.is_go(),
             is_brittle: self.conn.peer.brittle,
             name: producer.producer_name,

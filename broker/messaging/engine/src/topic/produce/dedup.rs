@@ -130,7 +130,7 @@ pub(super) fn judge_own(
     let (data, limit) = (publish.frame.rest(), cx.engine.settings.max_message_size);
     let falls_back = restarts::follow(&mut topic.producers[key], publish);
     if matches!(judged.0, DedupDecision::Plain | DedupDecision::New(..))
-        || !restarts::is_restart(topic, id, data, falls_back, limit)
+        || !restarts::is_restart(topic, (key, id), data, falls_back, limit)
     {
         return Ok(judged);
     }

@@ -8,19 +8,18 @@
 //! * it is that of the producer's lowest message, or of the first new one on its latest connection,
 //!   and the payload differs;
 //! * it is below that of the lowest message, and so was never stored;
+//! * the library is not an official one, the connection has stored nothing yet, and the id lies
+//!   among those of the first few messages without the message being one of them;
 //! * the ids of a young C++ producer fall back after a reconnect.
-
-use std::borrow::Cow;
 
 use vela_codec::batch::BatchReader;
 use vela_codec::checksum::crc32c;
-use vela_codec::compress::decompress;
 use vela_codec::entry::Entry;
 use vela_log::DedupProducerId;
 use vela_log::attributes::{FirstMessages, MessageDigest, ProducerAttribute};
-use vela_proto::CompressionType;
 
 use super::{Producer, heritage, overlap, overtaking, replicator, seen_ids};
+use crate::base::chunk::Chunk;
 use crate::base::keys::ProducerKey;
 use crate::commit::CommitLog;
 use crate::message::{PublishRequest, StaticServerError};
@@ -29,6 +28,10 @@ use crate::topic::Topic;
 /// The bytes of a chunked message that its digest covers. The size of a whole chunk depends on its
 /// metadata, which differs in a replay.
 const CHUNK_BYTES: usize = 1024;
+
+/// Number of a producer's lowest messages whose digests are kept. A producer that starts again
+/// sends a partition its first message with one of their ids, or one between them.
+const LOWEST_MESSAGES: usize = 16;
 
 /// A producer that has used more sequence ids than this has had a receipt.
 const YOUNG_IDS: i64 = 1 << 20;
@@ -41,8 +44,8 @@ const UNKNOWN: MessageDigest = MessageDigest {
 /// The sequence ids that a producer has sent on its current connection.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionIds {
-    /// The id of the producer's lowest message, once this connection has recorded a digest.
-    lowest: Option<i64>,
+    /// The id below which a new message needs a digest, once this connection has recorded one.
+    watched: Option<i64>,
     previous: Option<i64>,
 }
 
@@ -57,46 +60,40 @@ pub(super) fn follow(producer: &mut Producer, publish: &PublishRequest) -> bool 
     falls_back
 }
 
-/// Returns the digest of an entry's first message, however it is batched or compressed. Returns
-/// `None` for a later chunk, and for an encrypted or malformed entry.
-fn first_message(data: &[u8], max_message_size: u32) -> Option<MessageDigest> {
+/// Returns the digests of an entry's first messages, however they are batched or compressed. A later
+/// chunk has none, nor has an encrypted or malformed entry.
+fn digests(data: &[u8], max_message_size: u32) -> Option<Vec<MessageDigest>> {
     let entry = Entry::parse(data).ok()?;
     let metadata = entry.metadata_view().filter(|it| it.encryption_keys == 0)?;
     let digest = |id: Option<u64>, payload: &[u8]| MessageDigest {
         sequence_id: id.unwrap_or(metadata.sequence_id).cast_signed(),
         checksum: crc32c(payload),
     };
-    if metadata.num_chunks > Some(1) {
+    if let Some(chunk) = Chunk::of(&metadata) {
         let start = entry.payload.get(..CHUNK_BYTES).unwrap_or(entry.payload);
-        return (metadata.chunk_id == Some(0)).then(|| digest(None, start));
+        return chunk.is_first().then(|| vec![digest(None, start)]);
     }
-    let payload = match CompressionType::try_from(metadata.compression).ok()? {
-        CompressionType::None => Cow::Borrowed(entry.payload),
-        compression => {
-            let limit = overlap::unpack_limit(&entry, max_message_size as usize);
-            let size = metadata.uncompressed_size as usize;
-            match decompress(compression, entry.payload, size, limit) {
-                Ok(payload) => Cow::Owned(payload),
-                // A replay that is batched differently then counts as a restart, which loses nothing.
-                Err(_) => return Some(digest(None, entry.payload)),
-            }
+    let payload = entry.unpack(overlap::unpack_limit(&entry, max_message_size as usize));
+    Some(match (payload, metadata.num_messages_in_batch) {
+        // A replay that is batched differently then counts as a restart, which loses nothing.
+        (None, _) => vec![digest(None, entry.payload)],
+        (Some(payload), None) => vec![digest(None, &payload)],
+        (Some(payload), Some(count)) => {
+            let messages = BatchReader::new(&payload, count).flatten();
+            let digests = messages.map(|it| digest(it.metadata.sequence_id, it.payload));
+            digests.take(LOWEST_MESSAGES).collect()
         }
-    };
-    let Some(count) = metadata.num_messages_in_batch else {
-        return Some(digest(None, &payload));
-    };
-    let first = BatchReader::new(&payload, count).next()?.ok()?;
-    Some(digest(first.metadata.sequence_id, first.payload))
+    })
 }
 
 /// Returns whether [`note_first`] must see a new entry.
 #[inline]
 pub(super) fn may_be_first(producer: &Producer, publish: &PublishRequest) -> bool {
     let id = publish.send.sequence_id.cast_signed();
-    producer.open.replicator.is_none() && producer.ids.lowest.is_none_or(|lowest| id < lowest)
+    producer.open.replicator.is_none() && producer.ids.watched.is_none_or(|watched| id < watched)
 }
 
-/// Records the first new message of a connection, or the lowest of its producer, before it is stored.
+/// Records the first new message of a connection, or one of its producer's lowest, before it is stored.
 #[cold]
 pub(super) fn note_first(
     topic: &mut Topic,
@@ -105,39 +102,67 @@ pub(super) fn note_first(
     data: &[u8],
     max_message_size: u32,
 ) {
-    let Some(new) = first_message(data, max_message_size) else {
+    let digests = digests(data, max_message_size).unwrap_or_default();
+    let Some(&new) = digests.first() else {
         return;
     };
-    let stored = topic.state.attributes.producer(id).first_messages;
+    let (attributes, has_ids) = (
+        topic.state.attributes.producer(id),
+        heritage::highest(topic, id) >= 0,
+    );
+    let (stored, mut all) = match has_ids {
+        true => (
+            attributes.first_messages,
+            attributes.lowest_messages.clone(),
+        ),
+        false => (None, Some(Vec::new())),
+    };
     let lowest = match stored.map_or(UNKNOWN, |it| it.lowest) {
-        before if heritage::highest(topic, id) >= 0 && before.sequence_id < new.sequence_id => {
-            before
-        }
+        before if has_ids && before.sequence_id < new.sequence_id => before,
         _ => new,
     };
-    let is_first = (topic.producers[key].ids.lowest.replace(lowest.sequence_id)).is_none();
+    all.take_if(|_| !topic.producers[key].open.may_restart_ids);
+    if let Some(all) = &mut all {
+        all.extend(digests);
+        all.sort_by_key(|it| it.sequence_id);
+        all.truncate(LOWEST_MESSAGES);
+    }
+    let watched = all.as_deref().map_or(lowest.sequence_id, known_below);
+    let is_first = topic.producers[key].ids.watched.replace(watched).is_none();
     let latest = stored.filter(|_| !is_first).map_or(new, |it| it.latest);
     let first = ProducerAttribute::FirstMessages(Some(FirstMessages { lowest, latest }));
     topic.state.set(commits, (id, first));
+    (topic.state).set(commits, (id, ProducerAttribute::LowestMessages(all)));
+}
+
+/// Returns the id below which all messages of a producer are among its `lowest`.
+fn known_below(lowest: &[MessageDigest]) -> i64 {
+    let last = lowest.get(LOWEST_MESSAGES - 1);
+    last.map_or(i64::MAX, |it| it.sequence_id)
 }
 
 /// Returns whether an entry with known sequence ids begins with a new message.
 pub(super) fn is_restart(
     topic: &Topic,
-    id: DedupProducerId,
+    (key, id): (ProducerKey, DedupProducerId),
     data: &[u8],
     falls_back: bool,
     max_message_size: u32,
 ) -> bool {
-    let stored = topic.state.attributes.producer(id).first_messages;
-    let Some(FirstMessages { lowest, latest }) = stored else {
+    let attributes = topic.state.attributes.producer(id);
+    let Some(FirstMessages { lowest, latest }) = attributes.first_messages else {
         return false;
     };
     let is_young = heritage::highest(topic, id).saturating_sub(lowest.sequence_id) < YOUNG_IDS;
-    let new = first_message(data, max_message_size).filter(|it| ![lowest, latest].contains(it));
-    new.is_some_and(|MessageDigest { sequence_id, .. }| {
-        sequence_id <= lowest.sequence_id
-            || sequence_id == latest.sequence_id
+    let producer = &topic.producers[key];
+    let is_fresh = producer.open.may_restart_ids && producer.ids.watched.is_none();
+    let early = attributes.lowest_messages.as_deref().filter(|_| is_fresh);
+    let new = digests(data, max_message_size).and_then(|all| all.first().copied());
+    let new = new.filter(|it| ![lowest, latest].contains(it));
+    new.is_some_and(|new| {
+        new.sequence_id <= lowest.sequence_id
+            || new.sequence_id == latest.sequence_id
+            || early.is_some_and(|all| new.sequence_id < known_below(all) && !all.contains(&new))
             || (falls_back && is_young)
     })
 }
@@ -163,6 +188,6 @@ pub(super) fn start_over(
     replicator::begin_source_ledger(topic, commits, id, -1)?;
     let seen = seen_ids::take(topic, commits, id);
     let producer = &mut topic.producers[key];
-    (producer.seen, producer.floor, producer.ids.lowest) = (seen, None, None);
+    (producer.seen, producer.floor, producer.ids.watched) = (seen, None, None);
     Ok(())
 }
