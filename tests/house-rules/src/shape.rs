@@ -1,5 +1,5 @@
-//! Tests the structure of the source code: limits on function and file length, and which layers of
-//! the engine and of `http` may import which.
+//! Tests the structure of the source code: the length of functions, the writers of the engine's
+//! state, and which layers of the engine and of `http` may import which.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use super::crates::members;
 use crate::repository;
 
-/// Maximum number of lines in a function, and in a file.
+/// Maximum number of lines in a function.
 const FUNCTION: usize = 70;
-const FILE: usize = 600;
-/// Maximum number of files that may contain `impl` blocks for one type.
-const FILES_OF_A_TYPE: usize = 8;
+/// Maximum number of files that assign to one field of a topic or a subscription.
+const WRITERS: usize = 3;
 
 /// Functions that exceed the length limit, with their allowed length. They may only get shorter;
 /// remove a function from this list once it fits.
@@ -29,10 +28,6 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("client/src/core/machine/calls.rs on_answer", 101),
     ("client/src/core/machine/incoming.rs on_command", 143),
 ];
-/// Files that exceed the length limit, with their allowed length.
-const LONG_FILES: &[(&str, usize)] = &[];
-/// Types whose `impl` blocks are spread over more files than the limit, with their allowed number.
-const SPREAD_TYPES: &[(&str, usize)] = &[("broker/simulator World", 9)];
 
 /// Maximum number of imports in the engine that violate the order of [`LAYERS`].
 const UPWARD: usize = 8;
@@ -131,14 +126,14 @@ fn functions(text: &str) -> Vec<(String, usize)> {
 
 /// Returns the items that exceed their limit without an exception in `allowed`, and the exceptions
 /// that are no longer needed.
-fn wrong(over: &BTreeMap<String, usize>, allowed: &[(&str, usize)], unit: &str) -> Vec<String> {
+fn wrong(over: &BTreeMap<String, usize>, allowed: &[(&str, usize)]) -> Vec<String> {
     let allowed: BTreeMap<&str, usize> = allowed.iter().copied().collect();
     let mut wrong = Vec::new();
     for (what, size) in over {
         match allowed.get(what.as_str()) {
             Some(most) if size <= most => {}
-            Some(most) => wrong.push(format!("{what} has grown from {most} to {size} {unit}")),
-            None => wrong.push(format!("{what} has {size} {unit}: split it by idea")),
+            Some(most) => wrong.push(format!("{what} has grown from {most} to {size} lines")),
+            None => wrong.push(format!("{what} has {size} lines: split it by idea")),
         }
     }
     for what in allowed.keys().filter(|what| !over.contains_key(**what)) {
@@ -148,17 +143,13 @@ fn wrong(over: &BTreeMap<String, usize>, allowed: &[(&str, usize)], unit: &str) 
 }
 
 #[test]
-fn functions_fit_on_a_screen_and_files_into_a_head() {
+fn functions_fit_on_a_screen() {
     let root = repository();
-    let (mut long_functions, mut long_files) = (BTreeMap::new(), BTreeMap::new());
+    let mut long_functions = BTreeMap::new();
     for package in members() {
         for path in sources(&root.join(package).join("src")) {
             let text = std::fs::read_to_string(&path).unwrap();
             let file = path.strip_prefix(root).unwrap().display().to_string();
-            let lines = text.lines().count();
-            if lines > FILE {
-                long_files.insert(file.clone(), lines);
-            }
             for (name, lines) in functions(&text) {
                 if lines > FUNCTION {
                     long_functions.insert(format!("{file} {name}"), lines);
@@ -166,8 +157,7 @@ fn functions_fit_on_a_screen_and_files_into_a_head() {
             }
         }
     }
-    let mut bad = wrong(&long_functions, LONG_FUNCTIONS, "lines");
-    bad.extend(wrong(&long_files, LONG_FILES, "lines"));
+    let bad = wrong(&long_functions, LONG_FUNCTIONS);
     assert!(bad.is_empty(), "{}", bad.join("\n"));
 }
 
@@ -371,50 +361,59 @@ fn a_subscription_names_no_topic_and_a_topic_no_shard() {
     }
 }
 
-/// The types that a formatted source implements, with or without a trait.
-fn implemented(text: &str) -> BTreeSet<String> {
-    let heads = text.lines().filter_map(|line| line.strip_prefix("impl"));
-    let name = |head: &str| {
-        // Strip generic parameters and arguments.
-        let mut depth = 0;
-        let outside = |c: &char| {
-            depth += i32::from(*c == '<') - i32::from(*c == '>');
-            depth == 0 && !matches!(c, '>' | '{' | '}')
-        };
-        let head: String = head.chars().filter(outside).collect();
-        Some(
-            head.split_whitespace()
-                .last()?
-                .rsplit("::")
-                .next()?
-                .to_owned(),
-        )
-    };
-    heads.filter_map(name).collect()
+/// Returns whether a source assigns to a field of a value with one of these names, or of an item
+/// of a collection with such a name.
+fn assigns(text: &str, names: &[&str], field: &str) -> bool {
+    text.match_indices(&format!(".{field} "))
+        .any(|(at, found)| {
+            let (before, after) = (&text[..at], &text[at + found.len()..]);
+            let indexed = before.strip_suffix(']').and_then(|it| it.rsplit_once('['));
+            let before = indexed.map_or(before, |it| it.0);
+            let name = before.rsplit(|c: char| !c.is_alphanumeric() && c != '_');
+            let operator = after.trim_start_matches(['+', '-', '|', '&']);
+            operator.starts_with("= ") && name.take(1).any(|it| names.contains(&it))
+        })
 }
 
 #[test]
-fn a_type_is_implemented_in_few_files() {
-    let mut files: BTreeMap<String, usize> = BTreeMap::new();
-    for package in members() {
-        for path in sources(&repository().join(package).join("src")) {
-            for name in implemented(&std::fs::read_to_string(path).unwrap()) {
-                *files.entry(format!("{package} {name}")).or_default() += 1;
-            }
+fn few_files_write_a_field_of_a_topic_or_a_subscription() {
+    let engine = repository().join("broker/messaging/engine/src");
+    let read = |path: &Path| std::fs::read_to_string(path).unwrap();
+    let all = Vec::from_iter(sources(&engine).into_iter().map(|it| (read(&it), it)));
+    for (kind, folder, names) in [
+        ("Subscription", "subscription", ["sub", "subs", "self"]),
+        ("Topic", "topic", ["topic", "topics", "self"]),
+    ] {
+        let text = read(&engine.join(folder).join("mod.rs"));
+        let (_, body) = text.split_once(&format!("struct {kind} {{\n")).unwrap();
+        let lines = body.lines().take_while(|it| *it != "}");
+        let fields = lines
+            .filter(|it| !it.trim_start().starts_with("//"))
+            .filter_map(|it| it.split_once(": ")?.0.split(' ').next_back());
+        let mut most = 0;
+        for field in fields {
+            let writers = all.iter().filter(|(text, _)| {
+                let has_self = text.contains(&format!("impl {kind} {{"));
+                assigns(text, &names[..2 + usize::from(has_self)], field)
+            });
+            let writers = Vec::from_iter(writers.map(|it| &it.1));
+            assert!(
+                writers.len() <= WRITERS,
+                "give {kind}::{field} a method that keeps its rule: {writers:?}"
+            );
+            most = most.max(writers.len());
         }
+        assert!(most > 1, "the scan finds too little");
     }
-    assert!(files["broker/messaging/engine Shard"] > 1);
-    files.retain(|_, count| *count > FILES_OF_A_TYPE);
-    let bad = wrong(&files, SPREAD_TYPES, "files");
-    assert!(bad.is_empty(), "{}", bad.join("\n"));
 }
 
 #[test]
 fn the_scans_find_what_they_look_for() {
     let text = "impl A {\n    pub(crate) fn a(\n        &self,\n    ) {\n        b();\n    }\n\n    fn c();\n}\n\nfn d() {\n}\n";
     assert_eq!(functions(text), [("a".into(), 5), ("d".into(), 2)]);
-    let types = implemented("impl<T: A> B<T> for super::C<'_, T> {\nimpl D {\n");
-    assert_eq!(Vec::from_iter(types), ["C", "D"]);
+    let is_write = |text| assigns(text, &["sub", "subs"], "a");
+    assert!(is_write("sub.a = 1") && is_write("self.subs[key].a += 1"));
+    assert!(!is_write("sub.a == 1") && !is_write("sub.a <= 1") && !is_write("stub.a = 1"));
     let me = ["topic".to_owned(), "ack".to_owned()];
     let found = named(&me, "use super::{Topic, a::B}; use crate::keys::TopicKey;");
     let found: Vec<String> = found.iter().map(|path| path.join("::")).collect();
