@@ -144,8 +144,9 @@ impl SentChunks {
         }
     }
 
-    /// Ends the binding of the message of a chunk that is to be sent again. Returns its consumer.
+    /// Ends the binding of a message whose earliest chunk is to be sent again. Returns its consumer.
     pub(super) fn unbind(&mut self, at: Position) -> Option<ConsumerKey> {
+        self.siblings(at).next().filter(|it| *it == at)?;
         let message = self.message_of(at)?;
         let index = self.bound.iter().position(|it| it.message == message)?;
         Some(self.bound.remove(index)?.consumer)
@@ -167,6 +168,12 @@ impl SentChunks {
             let members = self.members.range((it, it)..=(it, Position::LATEST));
             members.map(|member| member.1)
         })
+    }
+
+    /// Returns the first and the last of the [siblings](Self::siblings).
+    pub(super) fn ends(&self, at: Position) -> impl Iterator<Item = Position> + use<> {
+        let ends = [self.siblings(at).next(), self.siblings(at).next_back()];
+        ends.into_iter().flatten()
     }
 
     /// Returns the other chunks of a message, if `at` is its last.

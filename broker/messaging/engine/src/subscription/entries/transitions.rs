@@ -301,7 +301,7 @@ impl EntryTable {
         self.unbind(at);
     }
 
-    /// If `at` is a chunk of an incomplete message, lets that message go to any consumer. Its
+    /// If `at` is the earliest chunk of an incomplete message, lets that go to any consumer. Its
     /// parked chunks must not overtake the chunks that are sent again.
     fn unbind(&mut self, at: Position) {
         let extension = self.extension.as_mut();
@@ -340,17 +340,21 @@ impl EntryTable {
     /// Reserved, delayed or queued → returned, with the held chunks of its message. A parked entry
     /// stays behind the others of its key.
     pub(crate) fn give_back(&mut self, at: Position) {
-        let mut siblings = self.chunks().into_iter().flat_map(|it| it.siblings(at));
-        let held = siblings.find_map(|at| Some((at, self.held.get(at)?.owner)));
-        drop(siblings);
-        if let Some((sibling, holder)) = held {
-            self.take_back(sibling, holder, |_, _| {});
+        if self.queue_of(at) == Some(Queue::Parked) {
+            return;
         }
-        if self.queue_of(at) != Some(Queue::Parked) {
-            self.dequeue(at);
-            self.returned.insert(at);
-            self.unbind(at);
+        self.dequeue(at);
+        // A client names a message's chunks in order, so the others include the first or the last.
+        let mut ends = self.chunks().map(|it| it.ends(at)).into_iter().flatten();
+        let held = ends.find_map(|end| Some((end, *self.held.get(end)?)).filter(|_| end != at));
+        match held {
+            Some((end, held)) => {
+                self.take_back(end, held.owner, |_, _| {});
+                self.put_back(at, held.slot);
+            }
+            None => _ = self.returned.insert(at),
         }
+        self.unbind(at);
     }
 
     /// Begins to return all entries that a consumer holds. See [`Self::recall_some`].
