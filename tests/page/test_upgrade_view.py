@@ -4,7 +4,7 @@ import pytest
 from playwright.sync_api import expect
 
 from controls import button, confirm, link, region
-from vocabulary.stores import create_directory
+from stored_data.formats import create_directory
 
 
 @pytest.fixture

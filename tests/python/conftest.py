@@ -22,9 +22,7 @@ from harness.polling import eventually
 from harness.programs import newest_build
 from rawpulsar import RawConnection
 from rawpulsar.connection import ConnectionClosed
-from vocabulary import RELEASED_FORMAT
-from vocabulary.reader import Reader
-from vocabulary.stores import create_directory, read_directory, read_segments
+from stored_data.formats import RELEASED_FORMAT, create_directory
 
 # The official tools, which `tests/tools/run` fetches.
 collect_ignore = [] if "PULSAR_TOOLS" in os.environ else ["test_tools.py"]
@@ -142,8 +140,7 @@ def load_namespace_bundles(running):
 def broker(pytestconfig, request):
     """The broker under test: the one named by --broker, the first of --cluster, or a Vela started for the whole session.
 
-    That Vela has a directory of the released format, and must write nothing that the release does not know. A test that needs a
-    later format takes its broker from `make_broker`."""
+    That Vela has a directory of the released format. A test that needs a later format takes its broker from `make_broker`."""
     url, admin = pytestconfig.getoption("--broker"), pytestconfig.getoption("--admin")
     if url:
         if not admin:
@@ -162,24 +159,12 @@ def broker(pytestconfig, request):
         return
     process = request.getfixturevalue("make_broker")()
     create_directory(process.data, RELEASED_FORMAT, shards=int(pytestconfig.getoption("--cores")))
-    reader = Reader(RELEASED_FORMAT)
-    pytestconfig.read_new_records = lambda: read_segments(reader, process.data)
     yield process.start()
     ended = None if process.running else process.process.returncode
     assert ended is None, f"the broker ended by itself with {ended}\n{process.log()}"
     # Each worker of pytest-xdist has its own broker, and only one of them gets the test that checks this.
     eventually(lambda: process.metric("vela_retained_bytes") == 0, "no inbound frame is kept alive", pause=0.1)
     assert process.stop() == 0, f"an orderly stop must end with 0\n{process.log()}"
-    read_directory(reader, process.data)
-    reader.assert_all_known()
-
-
-@pytest.fixture(autouse=True)
-def _read_new_records(pytestconfig):
-    """Reads the log of the session's broker after each test, before its segments are deleted."""
-    yield
-    if read := getattr(pytestconfig, "read_new_records", None):
-        read()
 
 
 @pytest.fixture

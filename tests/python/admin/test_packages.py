@@ -14,10 +14,10 @@ from harness.polling import eventually
 from helpers.secured import COMMANDS, NAMESPACE, answer, secured_broker
 from rawpulsar import RawConnection
 from rawpulsar.frames import command_frame
+from stored_data.formats import create_directory
 from stored_data.stored_directory import UPGRADE
 from stored_data.stored_packages import MIB, Packages, await_parts, file_topics, form
 from tokens import bearer
-from vocabulary.stores import create_directory
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
 Start = Callable[..., BrokerProcess]

@@ -12,10 +12,10 @@ from helpers.avro_schema import Avro
 from helpers.cluster_operations import migrate
 from rawpulsar import RawConnection
 from stored_data.archives import STORED, unpack
+from stored_data.formats import create_directory
 from stored_data.stored_cluster import ALL_KEYS
 from stored_data.stored_directory import UPGRADE, connect
 from stored_data.stored_schemas import SCHEMAS, assert_schemas, definition, listed, store_schemas, upload
-from vocabulary.stores import create_directory
 
 pytestmark = pytest.mark.restart
 TOPIC = "/admin/v2/persistent/public/default/t"

@@ -4,13 +4,11 @@ import http.client
 import json
 import shutil
 import subprocess
-from base64 import b64decode
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from harness.children import START_LIMIT_SECONDS, spawn
-from harness.polling import LIMIT_SECONDS, eventually
+from harness.polling import eventually
 from harness.ports import HOST, free_port
 from harness.programs import program
 
@@ -84,19 +82,6 @@ class Etcd:
         """Replaces it by an empty etcd at the same ports."""
         self.__exit__()
         self.__enter__()
-
-    def history(self) -> list[tuple[str, bytes]]:
-        """Each key and value that was ever put, also of deleted keys."""
-        events: list[Any] = []
-        request = {"create_request": {"key": "AA==", "range_end": "AA==", "start_revision": 1}}
-        with closing(http.client.HTTPConnection(HOST, self.leader().port, timeout=LIMIT_SECONDS)) as connection:
-            connection.request("POST", "/v3/watch", json.dumps(request))
-            results = (json.loads(line)["result"] for line in connection.getresponse())
-            last = int(next(results)["header"]["revision"])
-            while (int(events[-1]["kv"]["mod_revision"]) if events else 1) < last:
-                events += next(results)["events"]
-        puts = (event["kv"] for event in events if event.get("type") != "DELETE")
-        return [(b64decode(put["key"]).decode(), b64decode(put.get("value", ""))) for put in puts]
 
     def leader(self) -> Member:
         """Waits until a member leads and serves."""

@@ -73,10 +73,6 @@ class Bucket:
             if page.findtext("{*}IsTruncated") != "true":
                 return found
 
-    def contents(self, folder: str) -> dict[str, bytes]:
-        """The objects below a folder, by their names in it. None may be deleted meanwhile."""
-        return {key.removeprefix(f"{folder}/"): self.request("GET", key) for key in self.objects(f"{folder}/")}
-
 
 class Minio:
     """Runs within `with`. It makes `folder` for its data, and removes it at its end."""

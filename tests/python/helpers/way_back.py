@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.broker import Broker, BrokerProcess
-from vocabulary import RELEASED_FORMAT
+from stored_data.formats import RELEASED_FORMAT
 
 #: Whether the release in VELA_OLD_BIN reads this build's newest format, which leaves nothing to do for `vela upgrade`.
 SAME_FORMAT = "VELA_OLD_SAME_FORMAT" in os.environ

@@ -9,8 +9,8 @@ import pytest
 from harness.polling import eventually
 from helpers.upgrading import assert_shows, stored_format, vela
 from stored_data.archives import FORMAT_9, NEWEST, SMALL, assert_whole, run, unpack
+from stored_data.formats import create_directory
 from tokens import SecretKey
-from vocabulary.stores import create_directory
 
 pytestmark = [pytest.mark.restart, pytest.mark.vela_only]
 
