@@ -153,15 +153,13 @@ def faults(rounds: int, tests: str, workers: int = 0) -> str:
 
 #: The release that introduced cluster format 1.
 OLD_BUILD = "tests/runner/old-build 652b71df00bcbd618ce96e5fb2ebc0e60ab040ab"
-#: Release 0.3.0, which reads this build's newest format.
+#: Release 0.3.0, the earliest to which an upgrade can be taken back.
 LAST_BUILD = "tests/runner/old-build 41455c9ad24b5d8d0701105a1ad3855eb4e6896f"
-#: Release 0.4.0, which does too.
+#: Release 0.4.0.
 LATEST_BUILD = "tests/runner/old-build 5b6536bafdd3ef82012981ff4222aee979e49b85"
 #: Only brokers of 0.4.0 or later can run beside this build in a cluster.
 BROKER_WAY_BACK = pytest("-raP tests/python/bucket/test_bucket_way_back.py")
 WAY_BACK = pytest("-raP tests/python/{bucket/test_bucket,cluster/test_cluster}_way_back.py")
-#: The earliest release to which an upgrade can be taken back.
-RELEASED_BUILD = "tests/runner/old-build e3657dfb33381b815a04d4a438a336a882238120"
 QUICK_BUILD = '"$PWD/target/x86_64-unknown-linux-gnu/quick/vela"'
 FRESH_SEED = "$((RANDOM << 30 | RANDOM << 15 | RANDOM))"
 LONG = {
@@ -240,18 +238,13 @@ LONG = {
         Step("lost-objects", "200 lost or damaged objects", faults(200, "cluster/test_cluster_lost_objects.py", 3), Kind.TIMED, "cluster"),
     ],
     "upgrade": [
-        Step("released-build", "builds the release of format 9", RELEASED_BUILD, Kind.COMPILES),
-        Step("way-back", "to this build, back and forward again, then `vela upgrade`: a broker and a backup",
-             given(BROKER_WAY_BACK, VELA_OLD_BIN=f"$({RELEASED_BUILD})"),
-             Kind.TIMED, "cluster", ("setup", "binary", "released-build"),
-             only_here=("tests/python/bucket/test_bucket_way_back.py",)),
         Step("last-build", "builds release 0.3.0", LAST_BUILD, Kind.COMPILES),
-        Step("way-back-last", "from 0.3.0 to this build, back and forward again: a broker and a backup",
-             given(BROKER_WAY_BACK, VELA_OLD_BIN=f"$({LAST_BUILD})", VELA_OLD_SAME_FORMAT=1), Kind.TIMED, "cluster",
-             ("setup", "binary", "last-build")),
+        Step("way-back-last", "from 0.3.0 to this build, back and forward again, then `vela upgrade`: a broker and a backup",
+             given(BROKER_WAY_BACK, VELA_OLD_BIN=f"$({LAST_BUILD})"), Kind.TIMED, "cluster",
+             ("setup", "binary", "last-build"), only_here=("tests/python/bucket/test_bucket_way_back.py",)),
         Step("latest-build", "builds release 0.4.0", LATEST_BUILD, Kind.COMPILES),
-        Step("way-back-latest", "from 0.4.0 to this build, back and forward again: a broker, a backup, a cluster under load",
-             given(WAY_BACK, VELA_OLD_BIN=f"$({LATEST_BUILD})", VELA_OLD_SAME_FORMAT=1), Kind.TIMED, "cluster",
+        Step("way-back-latest", "the same from 0.4.0, and also a cluster under load",
+             given(WAY_BACK, VELA_OLD_BIN=f"$({LATEST_BUILD})"), Kind.TIMED, "cluster",
              ("setup", "binary", "latest-build"), only_here=("tests/python/cluster/test_cluster_way_back.py",)),
     ],
     "seeds": [

@@ -128,7 +128,7 @@ fn migrated_keys(
     stored: impl IntoIterator<Item = (String, VersionedValue)>,
 ) -> Vec<(String, Bytes)> {
     let keys = stored.into_iter().map(|(key, it)| (key, it.value));
-    let mut keys = split_schemas(keys, data.format());
+    let mut keys = split_schemas(keys);
     if data.path().join(AUTH_FOLDER).is_dir() {
         keys.entry(Table::Settings.all().into())
             .or_insert_with(|| Record::of_bootstrap().encode().into());
@@ -136,13 +136,10 @@ fn migrated_keys(
     copied_keys(keys.into_iter(), true)
 }
 
-/// Splits schema records into one key per version. A schema that has not changed since
-/// `vela upgrade` still has all versions in one record, which may be too large for a cluster's
+/// Splits schema records into one key per version. A schema that has not changed since a
+/// format before 11 still has all versions in one record, which may be too large for a cluster's
 /// metadata store.
-fn split_schemas(
-    keys: impl Iterator<Item = (String, Bytes)>,
-    format: Format,
-) -> BTreeMap<String, Bytes> {
+fn split_schemas(keys: impl Iterator<Item = (String, Bytes)>) -> BTreeMap<String, Bytes> {
     let mut all = BTreeMap::new();
     for (key, mut value) in keys {
         let record =
@@ -150,7 +147,7 @@ fn split_schemas(
         // The names of per-version schema keys derive from the schema record's metadata store
         // version. Use 1, which no record has in the new cluster, so that later keys cannot
         // collide.
-        let change = record.map(|it| it.change(it.versions(), 1, format));
+        let change = record.map(|it| it.change(it.versions(), 1));
         if let Some(change) = change.filter(|it| !it.copies.is_empty()) {
             all.extend(change.copies);
             value = change.record;
@@ -232,5 +229,34 @@ pub(super) fn find_cluster(
             vela_base::counted(record.shards, "shard")
         )
         .into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use vela_schema::{Schema, SchemaType, SchemaVersions, Strategy};
+
+    use super::*;
+
+    #[test]
+    fn a_record_with_all_versions_is_split_into_a_key_for_each() {
+        let mut versions = SchemaVersions::default();
+        for kind in [SchemaType::String, SchemaType::Int32, SchemaType::Int64] {
+            let schema = Schema {
+                kind,
+                data: Bytes::new(),
+                properties: Vec::new(),
+            };
+            versions.put(schema, Strategy::AlwaysCompatible, 0).unwrap();
+        }
+        let key = Table::Schema.key("public/default/t");
+        let split = split_schemas([(key.clone(), versions.write())].into_iter());
+        assert_eq!(split.len(), 3);
+        let id = SchemaId::from_key(&key).unwrap();
+        let mut record = SchemaRecord::read(id, split[&key].clone()).unwrap();
+        while let Some((number, key)) = record.missing() {
+            record.fill(SchemaRecord::read_version(number, split[&key].clone()).ok());
+        }
+        assert_eq!(record.versions().write(), versions.write());
     }
 }

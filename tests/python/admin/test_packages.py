@@ -14,8 +14,6 @@ from harness.polling import eventually
 from helpers.secured import COMMANDS, NAMESPACE, answer, secured_broker
 from rawpulsar import RawConnection
 from rawpulsar.frames import command_frame
-from stored_data.formats import create_directory
-from stored_data.stored_directory import UPGRADE
 from stored_data.stored_packages import MIB, Packages, await_parts, file_topics, form
 from tokens import bearer
 
@@ -186,15 +184,6 @@ def test_packages_and_uploads_go_with_their_namespace(start: Start) -> None:
         broker.http("/admin/v2/namespaces/public/default", method)
     assert (under_way.finish(), packages.json(), file_topics(broker)) == (409, [], {})
     packages.upload("a/1", FILE * 2)
-
-
-def test_uploads_wait_for_the_upgrade(make_broker: Callable[..., BrokerProcess]) -> None:
-    broker = make_broker()
-    create_directory(broker.data, 9, shards=1)
-    packages = Packages(broker.start())
-    refuses(packages.try_upload("a/1", b"x"), 412, "vela upgrade")
-    broker.http(UPGRADE, "POST")
-    packages.upload("a/1", b"x")
 
 
 def test_packages_can_be_turned_off(start: Start) -> None:

@@ -11,7 +11,7 @@ from helpers.bucket_rig import PREFIX, await_backup
 from helpers.feature_load import FLAGS, FeatureLoad
 from helpers.feature_tour import tour
 from helpers.guarded_settings import KEEP
-from helpers.way_back import SAME_FORMAT, assert_refused, can_go_back, old_binary, upgrade
+from helpers.way_back import assert_refused, can_go_back, old_binary, upgrade
 from numbered import offline
 
 pytestmark = [pytest.mark.restart, pytest.mark.long, pytest.mark.timeout(900)]
@@ -44,14 +44,13 @@ def test_a_broker_goes_back_without_a_loss_until_it_is_upgraded(regions, vela_bi
             with load.round():
                 end(broker)
                 broker.use(binary).start()
-        if not SAME_FORMAT:
-            with load.round():
-                assert can_go_back(broker)
-                upgrade(new, broker)
-            with load.round():
-                end(broker)
-                assert_refused(broker, old)
-                assert not can_go_back(broker.use(new).start())
+        with load.round():
+            assert can_go_back(broker)
+            upgrade(new, broker)
+        with load.round():
+            end(broker)
+            assert_refused(broker, old)
+            assert not can_go_back(broker.use(new).start())
         load.check()
 
 
@@ -84,17 +83,16 @@ def test_a_backup_serves_both_versions_until_the_broker_is_upgraded(regions, vel
                 if restores:
                     check_and_restore(binary)
                 broker.use(binary).start()
-        if not SAME_FORMAT:
-            with load.round():
-                assert can_go_back(broker)
-                upgrade(new, broker)
-            with load.round():
-                await_backup(broker)
-                stop(broker)
-                assert_refused(broker, old)
-                assert "this build reads" in run(old, "restore", bucket, f"--data-dir={regions.folder / 'refused'}", status=2)
-                check_and_restore(new)
-                assert not can_go_back(broker.use(new).start())
+        with load.round():
+            assert can_go_back(broker)
+            upgrade(new, broker)
+        with load.round():
+            await_backup(broker)
+            stop(broker)
+            assert_refused(broker, old)
+            assert "this build reads" in run(old, "restore", bucket, f"--data-dir={regions.folder / 'refused'}", status=2)
+            check_and_restore(new)
+            assert not can_go_back(broker.use(new).start())
         load.check()
 
 
@@ -112,7 +110,6 @@ def test_the_last_release_starts_with_the_earlier_settings_that_this_build_has_a
     stop(broker.start())
 
 
-@pytest.mark.skipif(SAME_FORMAT, reason="the release reads that directory")
 def test_the_last_release_leaves_the_interrupted_reshard_of_an_upgraded_directory_alone(make_broker):
     broker = make_broker(cores=1)
     stop(broker.start())

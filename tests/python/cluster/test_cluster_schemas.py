@@ -1,4 +1,4 @@
-"""Versions of schemas in keys of their own: their number, their deletion, and the way there from format 9."""
+"""Versions of schemas in keys of their own: their number, their deletion, and their migration."""
 
 import json
 from base64 import b64decode
@@ -7,14 +7,13 @@ import pulsar
 import pytest
 
 from harness.cluster import SUITE_FLAGS, cluster_with_minio
-from harness.polling import eventually
 from helpers.avro_schema import Avro
 from helpers.cluster_operations import migrate
 from rawpulsar import RawConnection
 from stored_data.archives import STORED, unpack
-from stored_data.formats import create_directory
+from stored_data.formats import RELEASED_FORMAT
 from stored_data.stored_cluster import ALL_KEYS
-from stored_data.stored_directory import UPGRADE, connect
+from stored_data.stored_directory import connect
 from stored_data.stored_schemas import SCHEMAS, assert_schemas, definition, listed, store_schemas, upload
 
 pytestmark = pytest.mark.restart
@@ -27,33 +26,19 @@ def empty(vela_binary, tmp_path):
         yield cluster
 
 
-@pytest.fixture
-def released(make_broker):
-    broker = make_broker()
-    create_directory(broker.data, 9, shards=1)
-    return broker.start()
-
-
 def schema_keys(cluster):
     pairs = cluster.etcd.members[0].call("kv/range", {**ALL_KEYS, "keys_only": True})["kvs"]
     return [key for pair in pairs if b"/schema" in (key := b64decode(pair["key"]))]
 
 
-def test_a_full_key_refuses_for_good_and_after_the_upgrade_a_cluster_takes_as_much_as_one_broker(empty, released):
+def test_a_cluster_takes_as_much_as_one_broker(empty):
     def bring(number):
         client.create_producer("t", schema=Avro(definition(number, 300_000))).close()
 
-    released.stop()
-    migrate(empty, released.data, "--shards=2")
     first, second = empty.start(2).brokers
     client = connect(first)
     for number in range(3):
         bring(number)
-    with pytest.raises(pulsar.IncompatibleSchema):
-        bring(3)
-    assert len(schema_keys(empty)) == 1
-    first.http(UPGRADE, "POST")
-    eventually(lambda: second.metric("vela_storage_format") > 9)
     for number in range(3, 13, 2):
         assert upload(first, "t", number, 300_000) == number
         bring(number + 1)
@@ -94,13 +79,13 @@ def test_no_version_outlives_a_partitioned_topic(empty):
     assert schema_keys(empty) == []
 
 
-def test_a_migration_splits_a_large_schema_from_before_the_upgrade(empty, released):
+def test_a_migration_keeps_large_and_deleted_versions(empty, make_broker):
+    single = make_broker().start()
     for number in range(5):
-        upload(released, "t", number, 300_000)
-    released.http(UPGRADE, "POST")
-    store_schemas(released)
-    released.stop()
-    migrate(empty, released.data, "--shards=2")
+        upload(single, "t", number, 300_000)
+    store_schemas(single)
+    single.stop()
+    migrate(empty, single.data, "--shards=2")
     broker = empty.add().start()
     assert [upload(broker, "t", number, 300_000) for number in (0, 5)] == [0, 5]
     assert listed(broker, "t") == list(range(6))
@@ -108,11 +93,10 @@ def test_a_migration_splits_a_large_schema_from_before_the_upgrade(empty, releas
 
 
 @pytest.mark.long
-def test_a_directory_and_a_cluster_of_format_10_keep_it_until_the_upgrade(empty, make_broker):
+def test_a_directory_and_a_cluster_of_format_10_are_raised_to_the_released_format(empty, make_broker):
     single = make_broker()
     migrate(empty, unpack(single, STORED[0].with_name("format-10")), "--shards=2")
     for broker in single.start(), empty.add().start():
-        assert broker.metric("vela_storage_format") == 10
-        broker.http(UPGRADE, "POST")
+        assert broker.metric("vela_storage_format") == RELEASED_FORMAT
         store_schemas(broker)
         assert_schemas(broker)

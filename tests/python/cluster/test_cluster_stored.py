@@ -9,7 +9,8 @@ from harness.cluster import SUITE_FLAGS, Cluster
 from harness.minio import Bucket, Minio
 from harness.polling import eventually
 from helpers.cluster_operations import migrate, refusal, send
-from stored_data.archives import CLUSTER_1, STORED, assert_whole, unpack
+from stored_data.archives import CLUSTER_1, NEWEST, STORED, assert_whole, unpack
+from stored_data.formats import RELEASED_FORMAT
 from stored_data.stored_cluster import ALL_KEYS, ROWS, load, migration
 from stored_data.stored_directory import connect
 from stored_data.stored_producers import assert_producers
@@ -114,7 +115,6 @@ def test_the_first_format_is_upgraded_and_then_restored_from_the_bucket(empty):
 def test_the_second_format_of_a_cluster_has_everything(empty, etcd):
     load(empty, CLUSTER_2)
     assert len(empty.objects("journal/00000002")) > 1 and empty.objects("points") and empty.objects("inventories")
-    assert "journalUrl of this cluster is not set" in refusal(empty, f"--journal-url=s3://{empty.bucket.name}/fast")
     if etcd == "lost":
         empty.destroy()
         empty.run("restore")
@@ -141,6 +141,8 @@ def test_each_later_format_of_a_cluster_has_everything(empty, rows, made, etcd):
         empty.destroy()
         empty.run("restore")
     broker = empty.start(1).brokers[0]
+    is_kept = made in (CLUSTER_7, CLUSTER_10, CLUSTER_11)
+    assert broker.call("GET", "/admin/v2/brokers/storage-format")["format"] == (RELEASED_FORMAT if is_kept else NEWEST)
     if made in (CLUSTER_6, CLUSTER_7, CLUSTER_10, CLUSTER_11, CLUSTER_12):
         assert_regions(broker)
     if made in (CLUSTER_7, CLUSTER_10, CLUSTER_11, CLUSTER_12):

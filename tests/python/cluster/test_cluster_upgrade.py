@@ -12,6 +12,7 @@ from harness.polling import eventually
 from helpers.cluster_operations import migrate
 from helpers.upgrading import assert_shows, stored_format, vela
 from stored_data.archives import FORMAT_9, NEWEST, SMALL, assert_whole, unpack
+from stored_data.formats import RELEASED_FORMAT
 
 pytestmark = pytest.mark.restart
 
@@ -29,13 +30,13 @@ def test_a_new_cluster_has_the_newest_format(empty):
 def test_any_broker_upgrades_the_cluster_and_restores_have_the_format_of_their_point(empty, make_broker, tmp_path):
     migrate(empty, unpack(make_broker(), FORMAT_9), "--shards=2")
     leader, other = empty.add().start(), empty.add().start()
-    assert_shows(leader, 9)
+    assert_shows(leader, RELEASED_FORMAT)
     earlier = f"--at={datetime.now(UTC).isoformat()}"
     vela(other, "upgrade")
     eventually(lambda: leader.metric("vela_storage_format") == NEWEST)
     assert_shows(leader, NEWEST)
     empty.destroy()
-    for flags, expected in ([earlier], 9), ([], NEWEST):
+    for flags, expected in ([earlier], RELEASED_FORMAT), ([], NEWEST):
         data = make_broker().data
         empty.run("restore", f"--data-dir={data}", *SMALL, *flags, etcd=False)
         assert stored_format(data) == expected
@@ -49,8 +50,8 @@ def test_any_broker_upgrades_the_cluster_and_restores_have_the_format_of_their_p
             eventually(lambda: copy.objects("cluster"), "the copy has begun")
             first.kill()
             assert first.wait() != 0
-        assert "has format 9" in empty.run("restore", *to, earlier, etcd=False)
-        assert_shows(copy.add().start(), 9)
+        assert f"has format {RELEASED_FORMAT}" in empty.run("restore", *to, earlier, etcd=False)
+        assert_shows(copy.add().start(), RELEASED_FORMAT)
     empty.run("restore", "--force")
     broker = empty.start(1).brokers[0]
     assert_shows(broker, NEWEST)

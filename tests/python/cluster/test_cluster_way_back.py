@@ -10,7 +10,7 @@ from helpers.bucket_rig import until
 from helpers.cluster_load import Load
 from helpers.feature_load import CLUSTER_FLAGS, FeatureLoad
 from helpers.feature_tour import tour
-from helpers.way_back import SAME_FORMAT, assert_refused, can_go_back, old_binary, upgrade
+from helpers.way_back import assert_refused, can_go_back, old_binary, upgrade
 from helpers.web_port import WebPort
 from publishing import admin_path
 from rawpulsar import RawConnection
@@ -67,7 +67,7 @@ def test_a_cluster_goes_back_without_a_failed_send_until_it_is_upgraded(joined, 
                 load.await_progress(messages=20)
 
     def outlast_three_leases():
-        """After two, earlier formats rise by themselves."""
+        """After two, the leader makes its automatic changes of the cluster's record."""
         end = time.monotonic() + 3 * LEASE_SECONDS
         tour(region, remote)
         while time.monotonic() < end:
@@ -76,22 +76,21 @@ def test_a_cluster_goes_back_without_a_failed_send_until_it_is_upgraded(joined, 
     with Load(cluster, official=True) as load, FeatureLoad(region, remote) as features:
         tour(region, remote)
         restart(new, first, second)
-        assert SAME_FORMAT or last.name in upgrade(new, first, status=2)
+        assert last.name in upgrade(new, first, status=2)
         restart(new, last)
         outlast_three_leases()
-        assert SAME_FORMAT or all(map(can_go_back, cluster.brokers))
+        assert all(map(can_go_back, cluster.brokers))
         restart(old, last)
         restart(old, second, first)
         restart(new, first, second, last)
-        if not SAME_FORMAT:
-            with features.round():
-                upgrade(new, second)
-                until(lambda: not any(map(can_go_back, cluster.brokers)), "all brokers know the new format")
-            with features.round():
-                assert first.stop() == 0
-                assert_refused(first, old)
-                first.use(new).start()
-                cluster.spread()
+        with features.round():
+            upgrade(new, second)
+            until(lambda: not any(map(can_go_back, cluster.brokers)), "all brokers know the new format")
+        with features.round():
+            assert first.stop() == 0
+            assert_refused(first, old)
+            first.use(new).start()
+            cluster.spread()
         load.check(allows_duplicates=False)
         features.check()
     cluster.binary = new

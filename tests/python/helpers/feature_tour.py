@@ -92,9 +92,8 @@ def use_scalable_topics(region: Region, topic: str) -> None:
 
 
 def use_packages(region: Region) -> None:
-    """The last release has no such route, and its format has no packages."""
     status, text = Packages(region.broker).try_upload(f"{new_name()}/1", b"file")
-    assert status in (204, 501) or b"vela upgrade" in text, (status, text)
+    assert status == 204, (status, text)
 
 
 def use_replication(region: Region, remote: Region) -> None:

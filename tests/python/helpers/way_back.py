@@ -10,9 +10,6 @@ import pytest
 from harness.broker import Broker, BrokerProcess
 from stored_data.formats import RELEASED_FORMAT
 
-#: Whether the release in VELA_OLD_BIN reads this build's newest format, which leaves nothing to do for `vela upgrade`.
-SAME_FORMAT = "VELA_OLD_SAME_FORMAT" in os.environ
-
 
 def old_binary() -> Path:
     if "VELA_OLD_BIN" not in os.environ:

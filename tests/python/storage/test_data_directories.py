@@ -9,6 +9,7 @@ from harness.polling import LIMIT_SECONDS, eventually
 from numbered import offline
 from sorting import tables
 from stored_data.archives import NEWEST, SMALL, STORED, assert_whole, number, run, unpack
+from stored_data.formats import RELEASED_FORMAT
 from stored_data.stored_directory import CLEANING, connect, first_entry
 from stored_data.stored_large import SETS, assert_ack_sets
 from stored_data.stored_producers import assert_producers
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.restart
 
 
 def continued(version):
-    return version if version >= 9 else NEWEST
+    return max(version, RELEASED_FORMAT) if version >= 9 else NEWEST
 
 
 @pytest.mark.parametrize("how", ["as found", pytest.param("resharded", marks=pytest.mark.long)])

@@ -1,4 +1,4 @@
-"""Only `vela upgrade` raises the format of a single broker and its backup, and the operator sees whether it has."""
+"""Only `vela upgrade` gives a single broker and its backup the newest format, and the operator sees whether it has."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ import pytest
 from harness.polling import eventually
 from helpers.upgrading import assert_shows, stored_format, vela
 from stored_data.archives import FORMAT_9, NEWEST, SMALL, assert_whole, run, unpack
-from stored_data.formats import create_directory
+from stored_data.formats import RELEASED_FORMAT, create_directory
 from tokens import SecretKey
 
 pytestmark = [pytest.mark.restart, pytest.mark.vela_only]
@@ -22,9 +22,9 @@ def test_a_new_directory_has_the_format_of_the_newest_fixture(make_broker):
 def test_the_command_raises_the_format_for_good_and_may_be_repeated(make_broker):
     broker = make_broker(cores=2)
     data = unpack(broker, FORMAT_9)
-    assert_shows(broker.start(), 9)
+    assert_shows(broker.start(), RELEASED_FORMAT)
     assert "takes no settings" in vela(broker, f"--data-dir={data}", "upgrade", status=2)
-    assert stored_format(data) == 9
+    assert stored_format(data) == RELEASED_FORMAT
     for _ in range(2):
         assert f"has format {NEWEST}" in vela(broker, "upgrade")
         assert_shows(broker, NEWEST)
@@ -36,10 +36,10 @@ def test_the_command_raises_the_format_for_good_and_may_be_repeated(make_broker)
 def test_an_upgrade_needs_a_super_user_and_on_a_terminal_a_yes(make_broker, tmp_path):
     key = SecretKey(tmp_path)
     broker = make_broker(arguments=[*key.arguments, "--authorization-enabled", "--super-user-roles=admin"])
-    create_directory(broker.data, 9, shards=1)
+    create_directory(broker.data, RELEASED_FORMAT, shards=1)
     assert "super user" in vela(broker.start(), "upgrade", "--token", key.token("app"), status=2)
     keys, terminal = os.openpty()
-    for answer, status, expected in (b"\n", 1, 9), (b"yes\n", 0, NEWEST):
+    for answer, status, expected in (b"\n", 1, RELEASED_FORMAT), (b"yes\n", 0, NEWEST):
         os.write(keys, answer)
         vela(broker, "upgrade", "--token", key.token("admin"), stdin=terminal, status=status)
         assert stored_format(broker.data) == expected
@@ -47,7 +47,7 @@ def test_an_upgrade_needs_a_super_user_and_on_a_terminal_a_yes(make_broker, tmp_
     os.close(terminal)
 
 
-@pytest.mark.parametrize("expected", [9, NEWEST])
+@pytest.mark.parametrize("expected", [RELEASED_FORMAT, NEWEST])
 def test_commands_on_a_directory_keep_its_format(make_broker, tmp_path, expected):
     broker, bucket = make_broker(arguments=SMALL), f"--storage-url=file://{tmp_path}/bucket"
     data = broker.data
@@ -75,7 +75,7 @@ def test_a_running_backup_follows_and_a_copy_of_an_earlier_point_has_the_earlier
     vela(broker, "upgrade")
     eventually(lambda: any(tmp_path.glob("bucket/points/00000002-*")), "the next writer has a point")
     assert_whole(broker, FORMAT_9)
-    for flags, expected in (["--copy", earlier], 9), (["--copy"], NEWEST), ([earlier], NEWEST):
+    for flags, expected in (["--copy", earlier], RELEASED_FORMAT), (["--copy"], NEWEST), ([earlier], NEWEST):
         shutil.rmtree(data)
         run(broker, "restore", data, bucket, *flags)
         assert stored_format(data) == expected, flags

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from rawpulsar.frames import crc32c
 
-#: The oldest format that data keeps until `vela upgrade`.
-RELEASED_FORMAT = 9
+#: The format of the last release, which data keeps until `vela upgrade`.
+RELEASED_FORMAT = 11
 
 
 def create_directory(data: Path, format_number: int, shards: int) -> None:

@@ -39,7 +39,7 @@ pub async fn save(
     stored: u64,
     to: &SchemaVersions,
 ) -> Result<bool> {
-    let change = record.change(to, stored, control.format());
+    let change = record.change(to, stored);
     // Skip the memory check for a deletion, which only moves schema versions to other keys.
     let store = match to.latest().is_none() && !change.copies.is_empty() {
         true => control.store.without_memory_check(),

@@ -13,7 +13,6 @@ use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use vela_base::backoff::Backoff;
-use vela_base::format::Feature;
 
 pub use self::source::{BackupSource, DataDirSnapshot};
 use crate::buffers::UploadBufferPool;
@@ -298,10 +297,7 @@ impl<'a, B: Bucket, S: BackupSource> BackupRunner<'a, B, S> {
             is_partial: unreadable.is_some(),
             is_last,
             ledger_end: metadata.ledger_end,
-            format: match snapshot.format.allows(Feature::FormatCopies) {
-                true => snapshot.format.in_backup(),
-                false => 0,
-            },
+            format: snapshot.format.number(),
         };
         self.next_point += 1;
         let id = RestorePointId {

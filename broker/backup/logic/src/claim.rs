@@ -357,7 +357,7 @@ pub(crate) async fn create(
     format: Format,
 ) -> Result<Option<Format>, ObjectStoreError> {
     let writer = BackupWriterRecord {
-        format: format.in_backup(),
+        format: format.number(),
         started_ms: client.0.wall_ms(),
         ..writer.clone()
     };

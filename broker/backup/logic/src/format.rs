@@ -141,8 +141,7 @@ pub struct RestorePointRecord {
     /// Exclusive upper bound of all reserved ledger ids.
     #[prost(uint64, tag = "6")]
     pub ledger_end: u64,
-    /// The storage format version of the files and metadata. Omitted for versions up to
-    /// [`Format::OLDEST_KEPT`].
+    /// The storage format version of the files and metadata. 0 up to format 9.
     #[prost(uint32, tag = "7")]
     pub format: u32,
 }
@@ -157,7 +156,7 @@ impl RestorePointRecord {
 /// The record of a process that has claimed the right to write to the bucket prefix.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub struct BackupWriterRecord {
-    /// The [highest format](Format::in_backup) of this writer's restore points and all earlier
+    /// The highest format of this writer's restore points and all earlier
     /// ones. It prevents older broker versions from taking over the prefix, and from restoring
     /// files that they would treat as damaged.
     #[prost(uint32, tag = "1")]

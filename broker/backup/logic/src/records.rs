@@ -51,7 +51,7 @@ pub(crate) trait BackupRecordReader {
 impl<B: Bucket> BackupRecordReader for BucketClient<B> {
     async fn point(&self, id: RestorePointId) -> Result<RestorePointRecord, ObjectStoreError> {
         let point: RestorePointRecord = self.get_sealed(&id.to_string()).await?;
-        check_known(point.format().in_backup()).map(|()| point)
+        check_known(point.format().number()).map(|()| point)
     }
 
     async fn catalog(

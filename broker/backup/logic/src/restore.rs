@@ -53,7 +53,7 @@ pub async fn choose_restore_point(
     let id = RestorePointId::choose(&points, at)?;
     let (mut point, catalog) = client.catalog(id).await?;
     if point.format == 0 && is_outdated(client, id).await? {
-        point.format = Format::NEWEST.in_backup();
+        point.format = Format::NEWEST.number();
     }
     let (_, writer) = writer.unwrap_or_default();
     let mut ledger_end = writer.ledger_end.max(point.ledger_end);
@@ -79,7 +79,7 @@ pub async fn choose_restore_point(
     })
 }
 
-/// Returns whether a restore point is older than [`Format::OLDEST_KEPT`]. Such a point states no
+/// Returns whether a restore point is older than format 9. Such a point states no
 /// format, so only the record of its writer tells.
 async fn is_outdated(
     client: &BucketClient<impl Bucket>,

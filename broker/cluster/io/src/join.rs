@@ -65,7 +65,7 @@ pub(crate) fn founding(
     metadata: Vec<(String, Bytes)>,
 ) -> Result<NewClusterParams, ObjectStoreError> {
     let record = ClusterRecord {
-        format: Format::NEWEST.in_cluster(),
+        format: Format::NEWEST.number(),
         earlier_format: 0,
         id: u64::from_le_bytes(random()?),
         shards: Some(settings.shards)

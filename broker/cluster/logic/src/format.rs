@@ -27,22 +27,13 @@
 //! uploaded, and a committed block never changes, so a segment's name determines its content
 //! regardless of which broker writes it.
 //!
-//! Format 2 only adds fields and names. Brokers also write those fields in a cluster of format 1,
-//! where earlier versions ignore them. The cluster's format determines which broker deletes
-//! objects, and whether there are restore points.
-//!
-//! Format 3 lets part of a journal be in a low-latency store such as PostgreSQL (`detour` above, see
-//! [`LowLatencyJournalRange`]), and lets a journal be in a different bucket than the cluster was
-//! created with. Earlier versions would not find such a journal, so brokers do neither until the
-//! cluster has that format.
-//!
-//! [`Feature`] lists what the later formats allow.
+//! A broker raises a cluster of a format below [`Format::OLDEST_KEPT`] before it registers.
 
 mod file_id;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_base::format::{Feature, Format};
+use vela_base::format::Format;
 use vela_log::wal::WalSegment;
 use vela_object_store::{ObjectStoreError, object};
 
@@ -89,7 +80,7 @@ pub(crate) fn upgrade_suffix(stored: u32) -> String {
 }
 
 pub(crate) fn starts_suffix(value: &[u8]) -> String {
-    let mut suffixes = (2..=Format::NEWEST.in_cluster()).map(upgrade_suffix);
+    let mut suffixes = (2..=Format::NEWEST.number()).map(upgrade_suffix);
     (suffixes.find(|it| value.ends_with(it.as_bytes()))).unwrap_or_default()
 }
 
@@ -107,7 +98,7 @@ pub(crate) fn starts_value(last: BrokerId, suffix: &str) -> Bytes {
 #[derive(Clone, Eq, Message, PartialEq)]
 #[prost(skip_debug)]
 pub struct ClusterRecord {
-    /// The storage format, encoded by [`Format::in_cluster`]. The copy of this record in the bucket keeps the format
+    /// The storage format, see [`Format::of_cluster`]. The copy of this record in the bucket keeps the format
     /// that the cluster was created with.
     #[prost(uint32, tag = 1)]
     pub format: u32,
@@ -130,7 +121,7 @@ pub struct ClusterRecord {
     /// The restore generation: a counter that increases with each in-place `vela restore`.
     #[prost(uint64, tag = 7)]
     pub generation: u64,
-    /// The storage format before `vela upgrade`, which brokers keep writing until two restore points have the new format. 0 if no upgrade
+    /// The storage format before an upgrade, until two restore points have the new format. 0 if no upgrade
     /// is in progress.
     #[prost(uint32, tag = 8)]
     pub earlier_format: u32,
@@ -148,15 +139,12 @@ impl ClusterRecord {
             0 => self.format(),
             earlier => Format::of_cluster(earlier),
         }
-    }
-
-    pub(crate) fn allows(&self, feature: Feature) -> bool {
-        self.written_format().allows(feature)
+        .max(Format::OLDEST_KEPT)
     }
 
     /// Fails with `Refused` if this build does not support the cluster's format.
     pub(crate) fn check_known(&self) -> Result<(), ObjectStoreError> {
-        let (format, newest) = (self.format, Format::NEWEST.in_cluster());
+        let (format, newest) = (self.format, Format::NEWEST.number());
         match (1..=newest).contains(&format) {
             true => Ok(()),
             false => Err(ObjectStoreError::Refused(format!(
@@ -212,8 +200,8 @@ pub struct JournalRecord {
     /// number `committed` of its write-ahead journal. Sorted by shard.
     #[prost(message, repeated, tag = 6)]
     pub manifests: Vec<ShardStorageManifest>,
-    /// Whether the broker keeps all files that its shard manifests in the metadata store need. True if the broker knew that the cluster has
-    /// storage format 2 when it registered, or when it last began to upload log segments.
+    /// Whether the broker keeps all files that its shard manifests in the metadata store need. False only in the record of a broker
+    /// that ran in a cluster of format 1.
     #[prost(bool, tag = 7)]
     pub keeps_files: bool,
     /// Whether the broker's write-ahead journal is in `storageUrl`, regardless of

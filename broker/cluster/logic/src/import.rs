@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_base::format::Feature;
 use vela_base::invariant::invariant;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
@@ -282,20 +281,16 @@ impl<'a, E: CoordinationStore> ClusterDataImport<'a, E> {
                 "not every shard was uploaded".into(),
             ));
         }
-        // Storage format 1 has no restore points. An import has that format only if an earlier
-        // build started it.
-        if record.allows(Feature::RestorePoints) {
-            point.cluster.format = record.format;
-            point.cluster.migrating = false;
-            let mut counter = RestorePointIdSequence::read(self.etcd).await?;
-            // Store two restore points, the minimum that a cluster keeps, so that losing one object
-            // does not lose everything.
-            for _ in 0..2 {
-                counter.number += 1;
-                self.commit(&[counter.put()]).await?;
-                let id = counter.at(storage.0.wall_ms());
-                point.clone().store(storage, id, keys.clone()).await?;
-            }
+        point.cluster.format = record.format;
+        point.cluster.migrating = false;
+        let mut counter = RestorePointIdSequence::read(self.etcd).await?;
+        // Store two restore points, the minimum that a cluster keeps, so that losing one object
+        // does not lose everything.
+        for _ in 0..2 {
+            counter.number += 1;
+            self.commit(&[counter.put()]).await?;
+            let id = counter.at(storage.0.wall_ms());
+            point.clone().store(storage, id, keys.clone()).await?;
         }
         self.open(record).await
     }

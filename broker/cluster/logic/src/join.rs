@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use prost::Message;
-use vela_base::format::Feature;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError, object};
 
 use crate::format::{CLUSTER, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS, parse_starts};
@@ -239,7 +238,6 @@ pub async fn create_or_read_cluster<B: Bucket>(
     generation::check(storage, record.generation).await?;
     let starts = read_starts(etcd).await?;
     let is_changed = record.journal_url != founding.record.journal_url;
-    let may_change = is_changed && record.allows(Feature::Detours);
     for (id, bucket) in ids.iter_mut().zip([storage, journal]) {
         // A broker registers only after seeing the cluster's marker object in both buckets, so a
         // marker is missing legitimately only before the first registration.
@@ -250,7 +248,7 @@ pub async fn create_or_read_cluster<B: Bucket>(
             *id = read_id(bucket).await?;
         }
     }
-    if may_change && ids == [Some(record.id), None] {
+    if is_changed && ids == [Some(record.id), None] {
         mark(journal, &record).await?;
         ids = [Some(record.id), read_id(journal).await?];
     }
@@ -263,10 +261,6 @@ pub async fn create_or_read_cluster<B: Bucket>(
     match ids.map(|id| id == Some(record.id)) {
         [false, _] => refuse(&format!(
             "storageUrl is not the bucket of the cluster that the metadata store knows: give every broker the same one{if_lost}"
-        )),
-        _ if is_changed && !may_change => refuse(&format!(
-            "journalUrl of this cluster is {url}, and cannot be changed until the cluster has format 3: first upgrade \
-             all brokers with that setting"
         )),
         [_, false] if is_changed => {
             refuse("journalUrl belongs to another cluster: give it an empty prefix")

@@ -25,9 +25,6 @@ use crate::{BrokerId, take_over};
 const BALANCE_MS: u64 = 60_000;
 /// Interval for rechecking a broker that has not been reached yet, in milliseconds.
 const REACH_MS: u64 = 100;
-/// Interval between deletions of the write-ahead journals that terminated brokers have left in the
-/// bucket, in milliseconds.
-const SWEEP_MS: u64 = 600_000;
 /// Number of lease periods after which one more broker, besides the leader, attempts to take over a
 /// dead broker's shards. Applies if the dead broker's write-ahead journal is outside the storage
 /// bucket, where the leader may be unable to read it.
@@ -203,15 +200,11 @@ fn turn(replica: &MetadataMirror, me: BrokerId, journal: &JournalRecord) -> Opti
 /// Takes over the shards of each broker whose lease has expired, by replaying its write-ahead
 /// journal.
 pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let (running, mut sweep_ms) = (
-        Rc::new(RefCell::new(BTreeSet::new())),
-        node.now() + SWEEP_MS,
-    );
+    let running = Rc::new(RefCell::new(BTreeSet::new()));
     let interrupted = Rc::new(RefCell::new(BTreeMap::<
         BrokerId,
         take_over::BrokerTakeoverProgress,
     >::new()));
-    let is_leader = |replica: &MetadataMirror| replica.leader() == Some(node.me.get());
     let dead = |replica: &MetadataMirror| {
         let is_dead =
             |id: &BrokerId| !replica.brokers.contains_key(id) && !running.borrow().contains(id);
@@ -223,7 +216,7 @@ pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNod
     loop {
         let has_work =
             |it: &MetadataMirror| !dead(it).is_empty() || !interrupted.borrow().is_empty();
-        node.until_within(SWEEP_MS, has_work).await;
+        node.until(has_work).await;
         let found = dead(&node.replica.borrow());
         (interrupted.borrow_mut()).retain(|id, _| found.iter().any(|it| it.0 == *id));
         let is_cautious = node.lease.is_cautious(node.now());
@@ -252,12 +245,6 @@ pub(crate) async fn take_over_all<H: ClusterNodeEnvironment>(node: Rc<ClusterNod
         }
         if is_cautious {
             node.sleep(RETRY_MS).await;
-        }
-        if node.now() >= sweep_ms && is_leader(&node.replica.borrow()) {
-            sweep_ms = node.now() + SWEEP_MS;
-            if !node.replica.borrow().has_points() {
-                node.spawn(take_over::sweep_journals);
-            }
         }
     }
 }

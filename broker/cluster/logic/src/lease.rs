@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use prost::Message;
-use vela_base::format::{Feature, Format};
+use vela_base::format::Format;
 use vela_object_store::ObjectStoreError;
 
 use crate::format::{
@@ -25,7 +25,7 @@ use crate::store::{
     self, CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp,
 };
 use crate::tasks::LocalSemaphore;
-use crate::{BrokerId, metadata, rollback};
+use crate::{BrokerId, metadata, rollback, upgrade};
 
 /// Number of renewals per lease period.
 const RENEWALS: u64 = 5;
@@ -113,7 +113,6 @@ async fn is_bucket_given_up<H: ClusterNodeEnvironment>(
 /// treated as an earlier instance of this broker.
 async fn take_id<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-    keeps_files: bool,
 ) -> Result<Option<BrokerId>, CoordinationStoreError> {
     grant(node).await?;
     let (found, _) = node.etcd.read(STARTS).await?;
@@ -130,8 +129,8 @@ async fn take_id<H: ClusterNodeEnvironment>(
     }
     let journal = JournalRecord {
         name: node.config.name.clone(),
-        format: Format::NEWEST.in_cluster(),
-        keeps_files,
+        format: Format::NEWEST.number(),
+        keeps_files: true,
         in_storage: node.journal_url.get().is_some_and(String::is_empty),
         detour_url: node.detour_url().unwrap_or_default(),
         ..JournalRecord::default()
@@ -158,8 +157,9 @@ pub(crate) async fn register<H: ClusterNodeEnvironment>(
             let own_url = node.journal_url.get().unwrap_or(&cluster.journal_url);
             rollback::check_start(&node.etcd, &node.bucket, &cluster, own_url).await?;
         }
+        Box::pin(upgrade::raise_outdated(&node.etcd, &cluster)).await?;
         let began = node.now();
-        let outcome = take_id(node, cluster.allows(Feature::RestorePoints)).await;
+        let outcome = take_id(node).await;
         outcome.map_err(|error| match error {
             // After a slow attempt, etcd may have rejected the request only because the lease had
             // expired, so that case is retried.

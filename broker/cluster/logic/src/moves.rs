@@ -10,7 +10,7 @@ use crate::node::{ClusterNode, RETRY_MS};
 use crate::replica::MetadataMirror;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
-use crate::{BrokerId, journal, lease, points, reader, take_over};
+use crate::{BrokerId, journal, lease, points};
 
 /// Timeout for a requested shard move, in milliseconds.
 const MOVE_MS: u64 = 9000;
@@ -124,21 +124,14 @@ pub(crate) async fn leave<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> R
     // becomes unassigned once this broker's `JournalRecord` is deleted.
     node.lease.has_closed.set(true);
     let remove = async {
-        let fence = journal::close(node)
+        journal::close(node)
             .await
             .map_err(|error| error.to_string())?;
-        let is_deleted = delete_journal_record(node).await?;
+        delete_journal_record(node).await?;
         node.etcd
             .revoke(node.lease.id.get())
             .await
             .map_err(|error| error.to_string())?;
-        if is_deleted && !node.replica.borrow().has_points() {
-            let mut objects = reader::list(&node.bucket, me, 0)
-                .await
-                .map_err(|error| error.to_string())?;
-            objects.remove(&fence);
-            take_over::delete_objects(&node.bucket, me, objects).await;
-        }
         Ok::<_, String>(())
     };
     let outcome = with_timeout_ms(node.clock(), LEAVE_MS / 4, remove).await;
@@ -154,23 +147,23 @@ pub(crate) async fn leave<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) -> R
     Ok(())
 }
 
-/// Deletes this broker's journal record. Returns false if another broker has taken over the
+/// Deletes this broker's journal record, unless another broker has taken over the
 /// journal. Retries on conflicts, because the last upload of log segments may still be updating the
 /// record.
 async fn delete_journal_record<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
-) -> Result<bool, String> {
+) -> Result<(), String> {
     let me = node.me.get();
     loop {
         let seen = node.replica.borrow().revision;
         let stored = node.replica.borrow().journals.get(&me).cloned();
         let Some((_, revision)) = stored.filter(|(journal, _)| !journal.taken) else {
-            return Ok(false);
+            return Ok(());
         };
         let check = MetadataTxnCheck::Revision(key(JOURNALS, me), revision);
         let delete = MetadataTxnOp::Delete(key(JOURNALS, me));
         match node.etcd.commit(&[check], &[delete]).await {
-            Ok(Some(_)) => return Ok(true),
+            Ok(Some(_)) => return Ok(()),
             outcome @ Ok(None) => node.wait_after_commit(seen, &outcome).await,
             Err(error) => return Err(error.to_string()),
         }

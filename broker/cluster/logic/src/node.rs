@@ -275,7 +275,6 @@ impl<H: ClusterNodeEnvironment> ClusterNode<H> {
         self.spawn(upgrade::run);
         self.spawn(upgrade::complete);
         self.spawn(upgrade::follow);
-        self.spawn(rounds::trim);
         self.spawn(owner::own_all);
         self.spawn(crate::repair::assist);
         self.spawn(owner::report_load);

@@ -11,7 +11,7 @@ use prost::Message;
 use vela_base::backoff::Backoff;
 use vela_log::idle::RecoveryMemoryLimits;
 use vela_log::wal::WalError;
-use vela_log::{CLUSTER_REMEDY, Feature, LedgerIdAllocator, REMEDY, ShardRecoveryError};
+use vela_log::{CLUSTER_REMEDY, LedgerIdAllocator, REMEDY, ShardRecoveryError};
 
 use crate::files::{BucketFileService, LiveShardFileSet, RecoveredBucketShardState, load_bytes};
 use crate::format::{
@@ -38,9 +38,6 @@ const RELOAD_MS: u64 = 1000;
 /// Maximum retry delay in milliseconds for a damaged shard. The delay doubles with each attempt
 /// that finds damage.
 const STUCK_RELOAD_MS: u64 = 15_000;
-/// Milliseconds that a new owner waits before deleting orphaned files, so that the previous owner's
-/// requests have finished.
-const SWEEP_MS: u64 = 60_000;
 /// Interval between measurements of the shards' write rates, in milliseconds.
 const RATE_MS: u64 = 10_000;
 /// A shard's write rate is averaged over about this many measurements.
@@ -230,47 +227,12 @@ async fn attach<H: ClusterNodeEnvironment>(
         topics = state.topic_count(),
         "shard loaded"
     );
-    let mut format = node.replica.borrow().cluster.0.written_format();
-    // A restore may have combined a restore point from before a format upgrade with journals from
-    // after the upgrade.
-    if !state.tables.catalog_list().is_empty() {
-        format = format.max(Feature::Catalogs.format());
-    }
+    let format = node.replica.borrow().cluster.0.written_format();
     let wal = BucketWal::new(node.handle(), notices, number, epoch, last, format);
     node.host.attach(RecoveredTopicShard { state, ids, wal });
     node.status.borrow_mut().shards_loaded += 1;
     shard.ask_for_checkpoint_if_due();
-    if epoch > 1 {
-        node.spawn(|node| sweep(node, Rc::clone(&shard), needed));
-    }
     shard
-}
-
-async fn sweep<H: ClusterNodeEnvironment>(
-    node: Rc<ClusterNode<H>>,
-    shard: Rc<OwnedTopicShard>,
-    needed: LiveShardFileSet,
-) {
-    let needed = Arc::new(needed);
-    while !node
-        .until_within(SWEEP_MS, |it| shard.is_closed() || it.has_points())
-        .await
-    {
-        let needed = Arc::clone(&needed);
-        match node
-            .writes
-            .run_for(
-                shard.number,
-                async move |files: Rc<BucketFileService<_>>| files.sweep(&needed).await,
-            )
-            .await
-        {
-            Ok(()) => return,
-            Err(error) => {
-                tracing::warn!(shard = shard.number, %error, "cannot look for leftover objects")
-            }
-        }
-    }
 }
 
 /// Transfers the shard to its next owner, or leaves it unassigned. Returns once the local copy of

@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_base::format::Feature;
 
 use crate::format::{
     self, BrokerLoadRecord, BrokerRecord, ClusterRecord, JournalRecord, ShardRecord,
@@ -182,12 +181,6 @@ impl MetadataMirror {
         };
         entries.extend(deletions);
         entries
-    }
-
-    /// Returns whether the cluster's format supports restore points. See
-    /// [`Feature::RestorePoints`].
-    pub(crate) fn has_points(&self) -> bool {
-        self.cluster.0.allows(Feature::RestorePoints)
     }
 
     pub(crate) fn shard(&self, number: u32) -> Option<&RecordWithRevision<ShardRecord>> {

@@ -8,14 +8,11 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use prost::Message;
-use vela_base::invariant::invariant;
-use vela_object_store::Bucket;
 
-use crate::format::{JOURNALS, JournalRecord, ShardStorageManifest, journal_name, key};
+use crate::format::{JOURNALS, JournalRecord, ShardStorageManifest, key};
 use crate::host::ClusterNodeEnvironment;
 use crate::journal::PROBE_MS;
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
-use crate::replica::MetadataMirror;
 use crate::shard;
 use crate::store::{CoordinationStore, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
@@ -37,8 +34,6 @@ const RECORD_RATE: u64 = 8000;
 /// read everything that the broker has written to its write-ahead journal since the last
 /// publication.
 const RECORDS_MIN: u64 = 6;
-/// Maximum number of objects per delete request.
-const DELETIONS_MAX: u64 = 1000;
 
 /// The result of a successful upload of the shards' log blocks as log segments. See
 /// [`JournalRecord`] for the fields.
@@ -48,7 +43,6 @@ struct SegmentUploadResult {
     first: u64,
     committed: u64,
     manifests: Vec<ShardStorageManifest>,
-    keeps_files: bool,
 }
 
 #[derive(Default)]
@@ -129,7 +123,6 @@ pub(crate) async fn upload<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
         until_due(&node).await;
         rounds.asked_ms.set(None);
         rounds.begun.update(|it| it + 1);
-        let keeps_files = node.replica.borrow().has_points();
         let (cut, began_ms) = (journal.cut(), node.now());
         let shards: Vec<_> = node.shards.borrow().values().cloned().collect();
         let mut uploads = pin!(join_all(shards.iter().map(|it| shard::upload(&node, it))));
@@ -168,7 +161,6 @@ pub(crate) async fn upload<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
             first: cut.number,
             committed,
             manifests,
-            keeps_files,
         });
         journal.release_before(cut, began_ms);
         node.host.holds(journal.bytes_in_memory());
@@ -196,7 +188,6 @@ pub(crate) async fn publish<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>)
             first: round.first,
             committed: round.committed,
             manifests: round.manifests,
-            keeps_files: round.keeps_files,
             ..record
         };
         let check = MetadataTxnCheck::Revision(key(JOURNALS, me), revision);
@@ -218,39 +209,4 @@ async fn pace<H: ClusterNodeEnvironment>(node: &ClusterNode<H>, bytes: u64) {
     let pause_ms = (1000 * bytes / RECORD_RATE).min(node.config.round_ms / RECORDS_MIN);
     let is_awaited = || rounds.awaited.get() > rounds.published.get().0;
     with_timeout_ms(node.clock(), pause_ms, progress.until(is_awaited)).await;
-}
-
-/// In storage format 1, deletes the journal objects that are obsolete according to the metadata
-/// store. From format 2 on, the leader deletes them.
-pub(crate) async fn trim<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let (me, mut deleted) = (node.me.get(), 0);
-    let recorded =
-        |replica: &MetadataMirror| replica.journals.get(&me).map_or(0, |(it, _)| it.first);
-    loop {
-        node.until(|replica| recorded(replica) > deleted).await;
-        if node.replica.borrow().has_points() {
-            return;
-        }
-        let end = recorded(&node.replica.borrow()).min(deleted + DELETIONS_MAX);
-        let first = node.journal.first();
-        if !invariant!(
-            end <= first,
-            "the journal is deleted up to {end}, and needed from {first}"
-        ) {
-            return;
-        }
-        let names: Vec<_> = (deleted..end)
-            .map(|number| journal_name(me, number))
-            .collect();
-        // Objects that cannot be deleted now are deleted with the rest of the journal after the
-        // broker has stopped.
-        if let Err(error) = node
-            .bucket
-            .retry(async || node.bucket.0.delete(&names).await)
-            .await
-        {
-            tracing::warn!(%error, "{} objects of the journal stay until the broker stops", names.len());
-        }
-        deleted = end;
-    }
 }

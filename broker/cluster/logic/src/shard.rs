@@ -270,8 +270,8 @@ pub(crate) fn call<H: ClusterNodeEnvironment>(
                 .map_err(bucket_error);
             shard.report(WalEvent::Checkpoint { token, result });
         }),
-        BucketWalRequest::DropSegment(id) => drop_segment(node, &shard, id),
-        BucketWalRequest::DropFiles(files) => drop_files(node, &shard, files),
+        BucketWalRequest::DropSegment(id) => drop_segment(&shard, id),
+        BucketWalRequest::DropFiles(files) => drop_files(&shard, files),
         BucketWalRequest::ReserveLedgers(mark) => {
             shard.state.borrow_mut().manifest.ledger_mark = mark;
             node.journal.note_manifests([number]);
@@ -287,35 +287,32 @@ pub(crate) fn call<H: ClusterNodeEnvironment>(
     }
 }
 
-/// Removes the log segment that begins with block `id` from a shard, and deletes its objects.
-fn drop_segment<H: ClusterNodeEnvironment>(
-    node: &Rc<ClusterNode<H>>,
-    shard: &OwnedTopicShard,
-    id: u64,
-) {
+/// Removes the log segment that begins with block `id` from a shard. Its objects are kept for the
+/// restore points, and the leader deletes them later.
+fn drop_segment(shard: &OwnedTopicShard, id: u64) {
     let mut state = shard.state.borrow_mut();
     if let Ok(index) = state
         .segments
         .binary_search_by_key(&id, |segment| segment.first)
     {
         let segment = Arc::make_mut(&mut state.segments).remove(index);
-        delete(node, &state, vec![(segment.into(), segment.bytes)]);
+        check_unneeded(&state, segment.into());
     }
 }
 
-/// Removes files of sorted tables from a shard, and deletes their objects in the bucket.
-fn drop_files<H: ClusterNodeEnvironment>(
-    node: &Rc<ClusterNode<H>>,
-    shard: &OwnedTopicShard,
-    files: Vec<ShardFileId>,
-) {
+/// Removes files of sorted tables from a shard. The leader deletes their objects later.
+fn drop_files(shard: &OwnedTopicShard, files: Vec<ShardFileId>) {
     let mut state = shard.state.borrow_mut();
-    let sizes = Arc::make_mut(&mut state.sizes);
-    let sized = files
-        .into_iter()
-        .filter_map(|file| Some((BucketFileId::Table(file), sizes.remove(&file)?)));
-    let doomed = sized.collect();
-    delete(node, &state, doomed);
+    for file in files {
+        if Arc::make_mut(&mut state.sizes).remove(&file).is_some() {
+            check_unneeded(&state, BucketFileId::Table(file));
+        }
+    }
+}
+
+/// Reports a broken invariant if the shard's manifest still needs a file that was dropped.
+fn check_unneeded(state: &OwnedTopicShardState, file: BucketFileId) {
+    may_delete(&state.manifest, file);
 }
 
 /// Appends a log block to the broker's write-ahead journal. It must be the shard's next block,
@@ -343,26 +340,6 @@ fn write<H: ClusterNodeEnvironment>(
 
 fn bucket_error(error: ObjectStoreError) -> WalError {
     WalError::Bucket(format!("an answer: {error}"))
-}
-
-/// Deletes files that committed records and manifests have made obsolete, for all later owners too.
-/// In a cluster with restore points, the files are kept for those points, and the leader deletes
-/// them later.
-fn delete<H: ClusterNodeEnvironment>(
-    node: &Rc<ClusterNode<H>>,
-    state: &OwnedTopicShardState,
-    mut doomed: Vec<(BucketFileId, u64)>,
-) {
-    let shard = state.manifest.shard;
-    doomed.retain(|(file, _)| may_delete(&state.manifest, *file));
-    if node.replica.borrow().has_points() {
-        return;
-    }
-    node.spawn(async move |node| {
-        node.writes
-            .run_for(shard, async move |files| files.delete(shard, &doomed).await)
-            .await
-    });
 }
 
 async fn read<H: ClusterNodeEnvironment>(
@@ -470,11 +447,9 @@ async fn put_checkpoint<H: ClusterNodeEnvironment>(
         manifest.checkpoint.replace(stored)
     };
     node.journal.commit_manifests([number]).await;
-    delete(
-        node,
-        &shard.state.borrow(),
-        Vec::from_iter(replaced.map(|it| (it.into(), it.bytes))),
-    );
+    if let Some(replaced) = replaced {
+        check_unneeded(&shard.state.borrow(), replaced.into());
+    }
     let segments = shard
         .state
         .borrow()

@@ -52,8 +52,6 @@ pub struct ClusterMembershipView {
 pub enum JournalFallbackReason {
     /// The broker has not tried the journal's fast store (such as PostgreSQL) yet.
     Starting,
-    /// The cluster's storage format is too old to allow a low-latency store at `journalUrl`.
-    Upgrade,
     /// A write to the low-latency store at `journalUrl` failed with this error.
     Failed(String),
     /// The database rejected the login with this error.
@@ -76,7 +74,6 @@ impl JournalFallbackReason {
     pub fn label(&self) -> &'static str {
         match self {
             Self::Starting => "starting",
-            Self::Upgrade => "upgrade",
             Self::Failed(_) | Self::LoginRefused(_) => "failed",
             Self::Unfit(_) => "unfit",
             Self::Slow => "slow",
@@ -90,7 +87,6 @@ impl fmt::Display for JournalFallbackReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Starting => f.write_str("the broker is starting"),
-            Self::Upgrade => f.write_str("the cluster is not upgraded to format 3 yet"),
             Self::Failed(error) | Self::LoginRefused(error) => {
                 write!(f, "a write has failed: {error}")
             }

@@ -9,26 +9,25 @@
 //! A journal that has a gap, or is newer than the metadata store, is neither fenced nor deleted.
 //! Its shards stay unavailable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use vela_base::invariant;
-use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
+use vela_object_store::ObjectStoreError;
 
 use crate::BrokerId;
 use crate::files::BucketFileService;
 use crate::format::{
-    BROKERS, JOURNAL, JOURNALS, JournalObject, JournalObjectKind, JournalRecord, SHARDS,
-    ShardRecord, journal_name, key, parse_journal_name,
+    BROKERS, JOURNALS, JournalObject, JournalObjectKind, JournalRecord, SHARDS, ShardRecord, key,
 };
 use crate::host::ClusterNodeEnvironment;
 use crate::leader::commit_records;
 use crate::lease::RECOVERY_MS;
 use crate::node::ClusterNode;
-use crate::reader::{JournalReader, LostJournalRange, ShardDataInJournal, get, list};
+use crate::reader::{JournalReader, LostJournalRange, ShardDataInJournal, get};
 use crate::replica::{MetadataMirror, RecordWithRevision, record};
 use crate::rollback::stale_store_message;
 use crate::store::{CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp};
@@ -347,7 +346,7 @@ async fn take_over<H: ClusterNodeEnvironment>(
         reader.fence_at_end(bucket).await?;
     }
     let records = check(node, dead, reader).await?;
-    let (end, found) = (reader.end(), &reader.contents().shards);
+    let found = &reader.contents().shards;
     let unrecorded = found.keys().find(|it| !records.contains_key(it)).copied();
     let freed = free_all(node, dead, records, found).await?;
     progress.read = None;
@@ -360,17 +359,6 @@ async fn take_over<H: ClusterNodeEnvironment>(
     let ended = outcome.ok_or(BrokerTakeoverError::Conflict)?;
 
     node.until(|replica| replica.revision >= ended).await;
-    if !node.replica.borrow().has_points() {
-        match list(&node.bucket, dead, journal.first).await {
-            Ok(mut objects) => {
-                // Keep the fence object that ends the journal forever, because the old broker may
-                // resume at any time.
-                objects.remove(&end);
-                delete_objects(&node.bucket, dead, objects).await;
-            }
-            Err(error) => tracing::warn!(%error, "a journal stays until the next sweep"),
-        }
-    }
     Ok(freed)
 }
 
@@ -420,63 +408,4 @@ async fn free<H: ClusterNodeEnvironment>(
         "block {committed} is committed, and a takeover hands on {record:?}"
     ))?;
     Ok((record.given_to(None), revision))
-}
-
-pub(crate) async fn delete_objects(
-    bucket: &BucketClient<impl Bucket>,
-    broker: BrokerId,
-    numbers: BTreeSet<u64>,
-) {
-    let names: Vec<_> = numbers
-        .into_iter()
-        .map(|number| journal_name(broker, number))
-        .collect();
-    if !names.is_empty()
-        && let Err(error) = bucket.retry(async || bucket.0.delete(&names).await).await
-    {
-        tracing::warn!(%error, "{} objects of a journal stay until the next sweep", names.len());
-    }
-}
-
-/// Deletes the remains of write-ahead journals that no longer have a record in the metadata store,
-/// except for the end markers (fences) that block further writes.
-pub(crate) async fn sweep_journals<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let bucket = &node.bucket;
-    // Remember the highest broker id, so that the journal of a broker that registers later is not
-    // deleted.
-    let starts = node.replica.borrow().starts;
-    let known: BTreeSet<_> = node.replica.borrow().journals.keys().copied().collect();
-    let has_ended = |id| !known.contains(&id) && id <= starts;
-    let sweep = async {
-        let mut journals = BTreeMap::<_, BTreeSet<_>>::new();
-        let mut found = |name: &str| {
-            if let Some((id, number)) = parse_journal_name(name).filter(|(id, _)| has_ended(*id)) {
-                journals.entry(id).or_default().insert(number);
-            }
-        };
-        bucket
-            .retry(async || bucket.0.list(JOURNAL, &mut found).await)
-            .await?;
-        // If a terminated broker's journal has only one object left, that object is its end marker.
-        for (id, numbers) in journals
-            .into_iter()
-            .filter(|(_, numbers)| numbers.len() > 1)
-        {
-            let mut data = BTreeSet::new();
-            for number in numbers {
-                data.extend(
-                    (get(bucket, id, number).await?.kind() == JournalObjectKind::Data)
-                        .then_some(number),
-                );
-            }
-            let is_needed = node.replica.borrow().journals.contains_key(&id);
-            if invariant!(!is_needed, "journal {id} is swept, and has a record") {
-                delete_objects(bucket, id, data).await;
-            }
-        }
-        Ok::<_, ObjectStoreError>(())
-    };
-    if let Err(error) = sweep.await {
-        tracing::warn!(%error, "cannot look for leftover journal objects");
-    }
 }

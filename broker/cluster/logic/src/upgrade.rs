@@ -5,15 +5,19 @@
 //! appends a format suffix to the value of `starts`. An earlier version treats such a value as a
 //! missing key, so its registration fails.
 //!
-//! The leader raises a format below [`Format::OLDEST_KEPT`], and `vela upgrade` any other. Both go
-//! to the newest format, in two steps. The first step locks out earlier versions. The second step
-//! allows brokers to write the new format, once the restore points have it. Otherwise a restore
-//! could replay journals of the new format onto a restore point of the old format.
+//! `vela upgrade` goes to the newest format in two steps. The first step locks out earlier
+//! versions. The second step allows brokers to write the new format, once the restore points have
+//! it. Otherwise a restore could replay journals of the new format onto a restore point of the old
+//! format.
+//!
+//! A cluster below [`Format::OLDEST_KEPT`] takes the first step before this version writes to it.
+//! Its journals have that format without waiting for the second step, so a cluster that is restored
+//! from an earlier point is raised again.
 
 use std::rc::Rc;
 
 use prost::Message;
-use vela_base::format::{Feature, Format};
+use vela_base::format::Format;
 use vela_object_store::ObjectStoreError;
 
 use crate::format::{
@@ -21,24 +25,21 @@ use crate::format::{
 };
 use crate::handle::ClusterNodeReplySender;
 use crate::host::ClusterNodeEnvironment;
+use crate::join::etcd_error;
 use crate::node::{ClusterNode, RETRY_MS, record_retry_outcome};
 use crate::points::{self, ClusterRestorePoint, RestorePointIdSequence, newest_after};
 use crate::replica::MetadataMirror;
-use crate::rounds;
 use crate::store::{CoordinationStore, CoordinationStoreError, MetadataTxnCheck, MetadataTxnOp};
 use crate::tasks::with_timeout_ms;
 
-/// Number of lease periods that the leader waits before an automatic upgrade, so that a restarting
-/// broker of an earlier version can rejoin.
+/// Number of lease periods that the leader waits before it gives up the separate journal bucket, so
+/// that a restarting broker that uses it can rejoin.
 const PATIENCE_LEASES: u64 = 2;
 /// Timeout for responding to `vela upgrade`, in milliseconds.
 const REQUEST_MS: u64 = 20_000;
 const HALF_DONE: &str = "earlier versions can no longer join, and the leader completes the upgrade when it can store restore points";
 
 /// Returns the updated cluster record that this broker should store now, if any.
-///
-/// The decision is based on journal records rather than leases, because a broker whose lease has
-/// expired may keep deleting files until it is taken over.
 fn due<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
     replica: &MetadataMirror,
@@ -47,9 +48,7 @@ fn due<H: ClusterNodeEnvironment>(
     if old.format == 0 || replica.leader() != Some(node.me.get()) {
         return None;
     }
-    let is_outdated = old.format() < Format::OLDEST_KEPT;
-    let raised = is_outdated.then(|| raised(replica)).flatten();
-    let mut new = raised.unwrap_or_else(|| old.clone());
+    let mut new = old.clone();
     if journals.all(|(it, _)| it.in_storage) {
         new.journal_url.clear();
     }
@@ -82,18 +81,87 @@ async fn store<H: ClusterNodeEnvironment>(
         let Some((starts, record)) = starts.zip(wanted(&replica)) else {
             return Ok(None);
         };
-        let suffix = &upgrade_suffix(record.format);
-        let checks = [
-            MetadataTxnCheck::Revision(CLUSTER.into(), replica.cluster.1),
-            MetadataTxnCheck::Revision(STARTS.into(), starts.revision),
-        ];
-        let ops = [
-            MetadataTxnOp::Put(CLUSTER.into(), record.encode_to_vec().into(), None),
-            MetadataTxnOp::Put(STARTS.into(), starts_value(replica.starts, suffix), None),
-        ];
-        (checks, ops)
+        replacement(&replica, starts.revision, &record)
     };
     node.etcd.commit(&checks, &ops).await
+}
+
+/// Returns the transaction that replaces the cluster's record, unless that record has changed or a
+/// broker has registered since revision `starts` of the broker id counter.
+fn replacement(
+    replica: &MetadataMirror,
+    starts: u64,
+    record: &ClusterRecord,
+) -> ([MetadataTxnCheck; 2], [MetadataTxnOp; 2]) {
+    let suffix = &upgrade_suffix(record.format);
+    let checks = [
+        MetadataTxnCheck::Revision(CLUSTER.into(), replica.cluster.1),
+        MetadataTxnCheck::Revision(STARTS.into(), starts),
+    ];
+    let ops = [
+        MetadataTxnOp::Put(CLUSTER.into(), record.encode_to_vec().into(), None),
+        MetadataTxnOp::Put(STARTS.into(), starts_value(replica.starts, suffix), None),
+    ];
+    (checks, ops)
+}
+
+/// Performs the first step of an upgrade if `cluster` has a format that this version does not
+/// write. Returns whether it had such a format.
+///
+/// # Errors
+/// Returns `Refused` while a broker runs that cannot read the new format, or the error of a failed
+/// request.
+pub(crate) async fn raise_outdated(
+    etcd: &impl CoordinationStore,
+    cluster: &ClusterRecord,
+) -> Result<bool, ObjectStoreError> {
+    if cluster.format() >= Format::OLDEST_KEPT {
+        return Ok(false);
+    }
+    loop {
+        // Read the counter first, so that a broker that the copy lacks fails the transaction.
+        let (starts, _) = etcd.read(STARTS).await.map_err(etcd_error)?;
+        let replica = points::read_replica(etcd).await?;
+        let Some(record) = continued(&replica).map_err(ObjectStoreError::Refused)? else {
+            return Ok(true);
+        };
+        let starts = starts.first().map_or(0, |it| it.revision);
+        let (checks, ops) = replacement(&replica, starts, &record);
+        let outcome = etcd.commit(&checks, &ops).await;
+        if outcome.map_err(etcd_error)?.is_some() {
+            let (from, to) = (replica.cluster.0.format(), record.format());
+            tracing::info!("the cluster was upgraded to format {to} from format {from}");
+            return Ok(true);
+        }
+    }
+}
+
+/// Returns the cluster record with the format in which the cluster is continued, or `None` if it
+/// has that format. Fails while a broker runs that cannot read it.
+fn continued(replica: &MetadataMirror) -> Result<Option<ClusterRecord>, String> {
+    let old = &replica.cluster.0;
+    let (from, to) = (old.format(), old.format().continued());
+    if from == to {
+        return Ok(None);
+    }
+    let earlier = replica.journals.iter().filter(|(id, (it, _))| {
+        replica.brokers.contains_key(id) && Format::of_cluster(it.format) < to
+    });
+    let names = Vec::from_iter(earlier.map(|(_, (it, _))| it.name.as_str())).join(", ");
+    if !names.is_empty() {
+        return Err(format!(
+            "the cluster has format {from}, which this version raises to {to}, and these brokers cannot read that: {names}. \
+             Upgrade all brokers to 0.4.0 and run its `vela upgrade` first, or stop them all and wait until their leases have expired"
+        ));
+    }
+    Ok(Some(ClusterRecord {
+        format: to.number(),
+        earlier_format: match old.earlier_format {
+            0 => old.format,
+            earlier => earlier,
+        },
+        ..old.clone()
+    }))
 }
 
 /// Runs the task that applies automatic changes to the cluster's record whenever they are due.
@@ -136,8 +204,8 @@ fn raised(replica: &MetadataMirror) -> Option<ClusterRecord> {
     let old = &replica.cluster.0;
     let is_due = old.format > 0 && old.format() < Format::NEWEST && obstacle(replica).is_none();
     is_due.then(|| ClusterRecord {
-        format: Format::NEWEST.in_cluster(),
-        earlier_format: old.written_format().max(Format::OLDEST_KEPT).in_cluster(),
+        format: Format::NEWEST.number(),
+        earlier_format: old.written_format().number(),
         ..old.clone()
     })
 }
@@ -174,8 +242,11 @@ pub(crate) async fn on_request<H: ClusterNodeEnvironment>(
 pub(crate) async fn complete<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
     let mut failure = None;
     loop {
-        node.until(|it| it.cluster.0.earlier_format > 0 && it.leader() == Some(node.me.get()))
-            .await;
+        let is_due = |it: &MetadataMirror| {
+            let leads = it.leader() == Some(node.me.get());
+            it.cluster.0.earlier_format > 0 && leads && points::is_possible(it)
+        };
+        node.until(is_due).await;
         let begun = node.replica.borrow().cluster.0.clone();
         // Store two restore points, because a restore falls back to the previous point if the
         // newest is lost.
@@ -200,18 +271,10 @@ pub(crate) async fn complete<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>
     }
 }
 
-/// Logs changes of the cluster's record. Once the storage format supports restore points, requests
-/// an upload of log segments, so that the metadata store gets shard manifests whose files this
-/// broker keeps.
+/// Logs changes of the cluster's record.
 pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let me = node.me.get();
     loop {
         let old = node.replica.borrow().cluster.0.clone();
-        let deletes =
-            (node.replica.borrow().journals.get(&me)).is_some_and(|(it, _)| !it.keeps_files);
-        if old.allows(Feature::RestorePoints) && deletes {
-            rounds::request_upload_round(&node, 0);
-        }
         node.until(|it| it.cluster.0 != old).await;
         let new = &node.replica.borrow().cluster.0;
         if new.format > old.format {
@@ -230,10 +293,9 @@ pub(crate) async fn follow<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) 
 }
 
 /// Waits until it is safe to write the write-ahead journal to a low-latency store such as
-/// PostgreSQL: earlier Vela versions, which would ignore that store, can neither join the cluster
-/// nor restore its newest restore point.
+/// PostgreSQL: earlier Vela versions, which would ignore that store, cannot restore the cluster's
+/// newest restore point.
 pub(crate) async fn until_detours<H: ClusterNodeEnvironment>(node: &ClusterNode<H>) {
-    node.until(|it| it.cluster.0.allows(Feature::Detours)).await;
     let has_point = async || {
         let (counter, _) = node.replica.borrow().counter;
         // The restore point before the latest may be the newest one in the bucket, because the
@@ -243,7 +305,7 @@ pub(crate) async fn until_detours<H: ClusterNodeEnvironment>(node: &ClusterNode<
             newest_after(&node.bucket, RestorePointIdSequence { number, ..counter }).await?
             && ClusterRestorePoint::load(&node.bucket, id)
                 .await
-                .is_ok_and(|it| it.cluster.allows(Feature::Detours))
+                .is_ok_and(|it| it.cluster.format() >= Format::OLDEST_KEPT)
         {
             return Ok(true);
         }
@@ -274,10 +336,45 @@ mod tests {
     #[test]
     fn an_upgrade_waits_for_a_running_repair() {
         let mut replica = MetadataMirror::default();
-        replica.cluster.0.format = Format::OLDEST_KEPT.in_cluster();
+        replica.cluster.0.format = Format::OLDEST_KEPT.number();
         assert!(raised(&replica).is_some());
         replica.repair = Some(Default::default());
         assert!(raised(&replica).is_none());
         assert_eq!(obstacle(&replica).unwrap(), "`vela repair` is running");
+    }
+
+    /// Returns a cluster of the `stored` format with one live broker, which reads up to `known`.
+    fn beside(stored: u32, known: u32) -> MetadataMirror {
+        let mut replica = MetadataMirror::default();
+        replica.cluster.0.format = stored;
+        let journal = JournalRecord {
+            name: "old:6650".into(),
+            format: known,
+            ..JournalRecord::default()
+        };
+        replica.journals.insert(1, (journal, 1));
+        replica.brokers.insert(1, Default::default());
+        replica
+    }
+
+    #[test]
+    fn an_outdated_format_is_raised_beside_brokers_that_read_the_result() {
+        for stored in [7, 10] {
+            let record = continued(&beside(stored, 11)).unwrap().unwrap();
+            assert_eq!((record.format, record.earlier_format), (11, stored));
+            assert_eq!(record.written_format(), Format::OLDEST_KEPT);
+        }
+        assert_eq!(continued(&beside(11, 11)), Ok(None));
+    }
+
+    #[test]
+    fn a_broker_that_cannot_read_the_raised_format_must_be_stopped() {
+        for (stored, known, raised) in [(1, 0, 12), (2, 11, 12), (7, 7, 11), (7, 10, 11)] {
+            let mut replica = beside(stored, known);
+            let refusal = continued(&replica).unwrap_err();
+            assert!(refusal.contains("old:6650") && refusal.contains("`vela upgrade`"));
+            replica.brokers.clear();
+            assert_eq!(continued(&replica).unwrap().unwrap().format, raised);
+        }
     }
 }

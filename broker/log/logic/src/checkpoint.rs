@@ -24,10 +24,10 @@ const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
 pub(crate) const VERSION: u32 = 9;
 /// The last checkpoint version that stores attributes as named byte strings.
 pub(crate) const VERSION_8: u32 = 8;
-/// Checkpoint version without redelivery counts.
+/// Checkpoint version without redelivery counts. Written only as the shortest form of an idle topic.
 pub(crate) const VERSION_7: u32 = 7;
 /// The last checkpoint version that has neither separate files for idle topic states nor
-/// acknowledgment bitmaps. Still readable, and written for a cluster that is not upgraded.
+/// acknowledgment bitmaps. Still readable.
 const VERSION_6: u32 = 6;
 /// Checkpoint version without the state of Pulsar transactions. Still readable.
 const VERSION_5: u32 = 5;
@@ -65,7 +65,7 @@ pub fn encode<'a>(
     encode_as(Format::default(), seq, next_topic, tables, topics)
 }
 
-/// Like [`encode`], but for the given storage format, which may be an older one.
+/// Like [`encode`], but for the given storage format, instead of the default.
 pub fn encode_as<'a>(
     format: Format,
     seq: u64,

@@ -106,11 +106,6 @@ impl CursorAckState {
         is_valid
     }
 
-    /// Drops all redelivery counts, for a storage format that cannot store them.
-    pub fn forget_redeliveries(&mut self) {
-        self.redeliveries = RedeliveryCountMap::NONE;
-    }
-
     /// Acknowledges one entry. The mark-delete position advances over all adjacent acknowledged
     /// entries, across ledger boundaries and trimmed gaps. A position without an entry is ignored.
     pub fn ack(&mut self, ledgers: &TopicLedgerList, at: Position) -> CursorAckOutcome {

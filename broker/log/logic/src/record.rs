@@ -241,14 +241,15 @@ pub enum LogRecord<'a> {
 }
 
 impl LogRecord<'_> {
-    /// Returns the storage format feature that this record requires, or `None` if all formats
-    /// support it. Every new record kind needs a feature.
+    /// Returns the storage format feature that this record requires, or `None` if all written
+    /// formats support it. Every new record kind needs a feature.
     pub const fn feature(&self) -> Option<Feature> {
         match self {
-            Self::Catalogs { .. } | Self::TopicLoaded { .. } => Some(Feature::Catalogs),
-            Self::Redelivered { .. } => Some(Feature::RedeliveryCounts),
             Self::Attribute { .. } => Some(Feature::Attributes),
             Self::TopicCreated { .. }
+            | Self::Catalogs { .. }
+            | Self::TopicLoaded { .. }
+            | Self::Redelivered { .. }
             | Self::TopicDeleted { .. }
             | Self::LedgerOpened { .. }
             | Self::Entry { .. }

@@ -146,8 +146,6 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
 /// A condition that prevents any scalable topic from being created.
 #[derive(Copy, Clone, Debug)]
 pub enum ScalableTopicCreationBlockReason {
-    /// The cluster is not upgraded yet, and may have brokers that do not know scalable topics.
-    Upgrade(vela_base::format::StorageFormatTooOldError),
     /// The new topic would be replicated to other clusters, which scalable topics do not support.
     Replication,
     /// The clients of the namespace are being migrated to another cluster.
@@ -158,7 +156,6 @@ impl ScalableTopicCreationBlockReason {
     /// Returns the error message for the failed creation of the scalable topic `name`.
     pub fn text(self, name: &TopicName) -> String {
         let reason = match self {
-            Self::Upgrade(too_old) => &format!("it {too_old}"),
             Self::Replication => {
                 "its namespace or its name is replicated to other clusters, and scalable topics are not"
             }

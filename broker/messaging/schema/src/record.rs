@@ -6,13 +6,12 @@
 //! store the same bytes. The *series* is the record's store version at the time of the first copy,
 //! so a late writer cannot affect a schema that was erased and recreated.
 //!
-//! Before [`Feature::SchemaKeys`], the record holds all versions, and a deletion drops them.
+//! A record from before format 11 holds all versions until its next change.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
-use vela_base::format::{Feature, Format};
 
 use super::versions::unreadable;
 use super::{MAX_VERSIONS, SchemaError, SchemaId, SchemaVersions, StoredSchema};
@@ -152,7 +151,7 @@ impl SchemaRecord {
 
     /// Returns the metadata writes that make `to` the schema's versions. `stored` is the version of
     /// the schema's main key in the metadata store.
-    pub fn change(&self, to: &SchemaVersions, stored: u64, format: Format) -> SchemaMetadataWrites {
+    pub fn change(&self, to: &SchemaVersions, stored: u64) -> SchemaMetadataWrites {
         let (series, end) = (
             self.series_at(stored),
             to.latest().map_or(to.next(), |it| it.version),
@@ -163,10 +162,7 @@ impl SchemaRecord {
         };
         let leaves = |it: &&StoredSchema| (self.unread.end..end).contains(&it.version);
         let mut leaving = self.versions.all().iter().filter(leaves).peekable();
-        // A non-zero key prefix (`series`) means that earlier versions already have their own
-        // metadata keys. That proves that the storage format allows such keys, even if this broker
-        // has not seen the format upgrade yet.
-        if self.series == 0 && (leaving.peek().is_none() || !format.allows(Feature::SchemaKeys)) {
+        if self.series == 0 && leaving.peek().is_none() {
             return SchemaMetadataWrites {
                 copies: Vec::new(),
                 record: to.write(),

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use prost::Message;
-use vela_base::format::Feature;
 
 use super::progress::{AcceptedSchema, CheckStage, SchemaCheck};
 use super::{
@@ -245,9 +244,8 @@ impl SchemaVersions {
         let bytes = self.size() + schema.size() + 128;
         if self.all.len() >= MAX_VERSIONS || bytes > MAX_ALL_VERSIONS {
             return Err(SchemaError::TooMany(format!(
-                "The topic has {} versions of its schema, and would have {bytes} bytes of them; the limits are {MAX_VERSIONS} and {MAX_ALL_VERSIONS}. Delete its schema to start over; from format {} on, stored messages keep their versions",
-                self.all.len(),
-                Feature::SchemaKeys.format()
+                "The topic has {} versions of its schema, and would have {bytes} bytes of them; the limits are {MAX_VERSIONS} and {MAX_ALL_VERSIONS}. Delete its schema to start over; stored messages keep their versions",
+                self.all.len()
             )));
         }
         let version = self.next;

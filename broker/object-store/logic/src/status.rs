@@ -48,8 +48,7 @@ pub struct BucketStatus {
     /// Whether the last check of the bucket's ownership suggested that the bucket is not this
     /// broker's. No file is offloaded while this is set.
     pub is_distrusted: bool,
-    /// Whether this cluster broker stores no restore points, because it is not the leader or the
-    /// cluster has storage format 1.
+    /// Whether this cluster broker stores no restore points, because it is not the leader.
     pub is_passive: bool,
     /// The error of the last garbage collection of the bucket, if it failed.
     pub sweep_failure: Option<String>,

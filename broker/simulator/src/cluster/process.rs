@@ -161,7 +161,7 @@ impl SimulatedProcess {
     async fn find_cluster(&self, journal_url: String) {
         let journal = BucketClient(self.link.open(&journal_url).unwrap());
         let record = ClusterRecord {
-            format: self.config.format.in_cluster(),
+            format: self.config.format.number(),
             id: self.link.servers.below(u64::MAX),
             shards: self.config.node.shards,
             journal_url,

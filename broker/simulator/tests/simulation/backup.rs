@@ -480,14 +480,14 @@ fn a_restart_uploads_nothing_again_and_an_idle_round_one_object() {
 fn an_upgrade_uploads_nothing_again_and_earlier_points_keep_their_format() {
     let (mut world, dir, _) = running(3);
     let before = world.client(true).0.wall_ms() - 1;
-    assert_eq!(world.last_writer().format, 5);
+    assert_eq!(world.last_writer().format, 11);
     dir.format.set(Format::NEWEST);
     world.pass(3 * CONFIG.interval_ms);
     let earlier =
         run_to_completion(choose_restore_point(&world.client(true), Some(before))).unwrap();
     assert_eq!(
         (earlier.point.format, earlier.backup_format),
-        (0, Format::NEWEST)
+        (11, Format::NEWEST)
     );
     let objects = world.store.objects.borrow();
     let new = objects.keys().filter(|it| it.starts_with("data/00000002-"));

@@ -1,12 +1,9 @@
 //! Vela as the replication target of another Vela: each entry is stored once, and a new entry is
 //! never mistaken for a duplicate.
 
-use std::sync::Arc;
-
 use serde_json::json;
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED, stamp};
 use vela_engine::admin::TopicRequest;
-use vela_engine::cluster::{ClusterBroker, ClusterTopologySnapshot, ShardOwnerInfo};
 use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_log::summary::IdleTopicSummary;
 use vela_proto::{self as proto, ServerError, base_command::Type};
@@ -184,26 +181,6 @@ fn marks_are_limited_and_their_names_reserved() {
     offer(&mut world, "pulsar.repl.c-->b").producer_success(&mut world);
     offer(&mut world, "pulsar.repl.d-->b").expect_error(&mut world, 1, ServerError::ProducerBusy);
     offer(&mut world, "pulsar.repl.-->b").expect_error(&mut world, 1, ServerError::NotAllowedError);
-}
-
-#[test]
-fn a_cluster_keeps_no_mark_until_all_its_brokers_are_upgraded() {
-    let mut world = target();
-    for (format, answer) in [(5, Type::Error), (6, Type::ProducerSuccess)] {
-        let placement = ShardOwnerInfo {
-            owner: Some(0),
-            ..ShardOwnerInfo::default()
-        };
-        let map = ClusterTopologySnapshot {
-            me: 0,
-            brokers: vec![ClusterBroker::default()],
-            shards: vec![placement],
-            format: vela_log::Format::of_cluster(format),
-        };
-        let now = world.now;
-        world.engine_mut(0).cluster_changed(Arc::new(map), now);
-        offer(&mut world, NAME).expect(&mut world, answer);
-    }
 }
 
 /// Every 30 entries, the source is replaced by a restored copy that reuses ledger ids.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use vela_base::format::Feature;
 use vela_engine::admin::TopicRequest;
 use vela_metadata::restored::INCARNATION;
 use vela_metadata::{JsonDocument, Table, set_member};
@@ -27,7 +26,7 @@ const PAUSE_PER_NAMESPACE: Duration = Duration::from_millis(50);
 
 /// Returns the local namespace's incarnation id, which distinguishes it from a restored or
 /// recreated namespace of the same name. The id is assigned on first use. Returns `None` if the
-/// storage format is too old.
+/// namespace has just been recreated.
 pub async fn own(control: &ControlPlane, namespace: &str) -> Result<Option<u64>> {
     let stored = async || {
         Ok(control
@@ -38,7 +37,7 @@ pub async fn own(control: &ControlPlane, namespace: &str) -> Result<Option<u64>>
             .and_then(Value::as_u64))
     };
     let found: Option<u64> = stored().await?;
-    if found.is_some() || !control.format().allows(Feature::RegionState) {
+    if found.is_some() {
         return Ok(found);
     }
     let begin =
@@ -55,10 +54,7 @@ pub(crate) async fn watch(control: ControlPlane) {
         control
             .sleep(PAUSE + PAUSE_PER_NAMESPACE * namespaces)
             .await;
-        if control.is_leader()
-            && control.settings().replication_enabled
-            && control.format().allows(Feature::RegionState)
-        {
+        if control.is_leader() && control.settings().replication_enabled {
             match round(&control).await {
                 Ok(count) => namespaces = count,
                 // The metadata store reports its own failures.

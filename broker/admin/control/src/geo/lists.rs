@@ -6,7 +6,6 @@
 use crate::geo::survey::walk;
 use crate::{AdminRejectionReason, ControlPlane, ControlPlaneError, Result, error};
 use serde_json::Value;
-use vela_base::format::Feature;
 use vela_engine::metadata::cluster_list::{CONFIRMED, ReplicationClusterList};
 use vela_engine::metadata::global::effective_policies;
 use vela_engine::metadata::topic_policies_key;
@@ -133,11 +132,6 @@ pub(crate) async fn check(
             "Can not remove the local cluster [{own}] from the replication clusters. To leave this cluster, set the \
              list to [{own}] and delete the topics"
         )));
-    }
-    if let Err(too_old) = control.format().require(Feature::Replication)
-        && beyond(control, clusters, &[]).is_some()
-    {
-        return Err(error::precondition(&format!("Replication {too_old}")));
     }
     Ok(())
 }

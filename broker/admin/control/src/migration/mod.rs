@@ -7,7 +7,6 @@ use crate::store::document;
 use crate::{AdminRejectionReason, ControlPlane, Result, clusters, error};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use vela_base::format::Feature;
 use vela_engine::metadata::migration::{ClusterMigrationState, FIELD, MigrationTargetCluster};
 use vela_metadata::{JsonDocument, Table};
 
@@ -97,9 +96,6 @@ pub async fn set_plan(
     cluster: &str,
     plan: ClusterMigrationConfig,
 ) -> Result<()> {
-    if let Err(too_old) = control.format().require(Feature::Replication) {
-        return Err(error::precondition(&format!("A migration {too_old}")));
-    }
     let _changing = control.lock().await?;
     if *cluster != *control.cluster {
         clusters::known(control, cluster, AdminRejectionReason::Missing).await?;

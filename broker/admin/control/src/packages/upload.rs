@@ -4,7 +4,6 @@ use super::pending::{settle, topic_in};
 use super::{PackageFile, PackageMetadata, PackageName, StoredPackage};
 use super::{ask_patiently, decode, get, put, turn};
 use crate::{AdminRejectionReason, ControlPlane, ControlPlaneError, Result, error};
-use vela_base::format::Feature;
 use vela_engine::admin::{AdminResponse, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
@@ -30,17 +29,13 @@ impl PackageUpload {
     /// upload of the same version is aborted. `id` must be random.
     ///
     /// # Errors
-    /// Fails if the version exists, the tenant's quota is used up, or the storage format is too
-    /// old.
+    /// Fails if the version exists or the tenant's quota is used up.
     pub async fn begin(
         control: &ControlPlane,
         name: PackageName,
         id: u128,
         most: u64,
     ) -> Result<Self> {
-        if let Err(too_old) = control.format().require(Feature::Packages) {
-            return Err(error::precondition(&format!("A package {too_old}")));
-        }
         let topic = TopicName::of_package(&name.namespace, id)
             .map_err(|error| error::precondition(&error.to_string()))?;
         let (_turn, path) = (turn(control, &name).await?, name.path());

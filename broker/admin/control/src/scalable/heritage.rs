@@ -2,7 +2,6 @@
 //! sequence ids) on to its child segments, and rejects splits and merges that would break
 //! deduplication or producer fencing.
 
-use vela_base::format::{Feature, StorageFormatTooOldError};
 use vela_engine::admin::{AdminResponse, ParentTopicSegmentState, TopicRequest};
 use vela_engine::cost;
 use vela_engine::name::TopicName;
@@ -10,23 +9,11 @@ use vela_limiter::{Kind, Owner};
 
 use crate::{ControlPlane, Result, error};
 
-/// Checks that the brokers can pass on producer state. A cluster of an earlier format may have
-/// members that do not know the requests.
-fn require_support(control: &ControlPlane) -> std::result::Result<(), StorageFormatTooOldError> {
-    match control.host.map() {
-        Some(_) => control.format().require(Feature::SegmentHeritage),
-        None => Ok(()),
-    }
-}
-
 async fn page(
     control: &ControlPlane,
     parent: &TopicName,
     from: u32,
 ) -> Result<ParentTopicSegmentState> {
-    if require_support(control).is_err() {
-        return Ok(ParentTopicSegmentState::default());
-    }
     match control
         .cores
         .ask(parent, TopicRequest::Heritage(from))
@@ -74,11 +61,6 @@ pub(super) async fn check(
 ) -> Result<()> {
     for parent in parents {
         let (mut heritage, topic) = (page(control, parent, 0).await?, parent.scalable());
-        if is_automatic && let Err(too_old) = require_support(control) {
-            return Err(error::precondition(&format!(
-                "{topic} does not scale automatically: keeping the state of its producers {too_old}"
-            )));
-        }
         // A terminated segment needs a successor, even if producer state is lost.
         if heritage.is_terminated {
             continue;

@@ -18,7 +18,6 @@ use crate::intents::{MultiStepAdminOperation, ScopedMetadataLock};
 use crate::names::{self, TopicNameKind};
 use crate::topics::is_full;
 use crate::{ControlPlane, ControlPlaneError, Result, error};
-use vela_base::format::Feature;
 use vela_engine::admin::TopicCreationSpec;
 use vela_engine::metadata::scalable::{record_key, subscription_key};
 use vela_engine::name::{TopicDomain, TopicName};
@@ -142,9 +141,7 @@ async fn check_new(control: &ControlPlane, name: &TopicName) -> Result<()> {
     let namespace = control.store.namespace_of(name).await?;
     let is_replicated = !lists::targets_of_namespace(control, &namespace).is_empty()
         || !lists::targets_of_topic(control, name).await?.is_empty();
-    let obstacle = if let Err(too_old) = control.format().require(Feature::ScalableTopics) {
-        ScalableTopicCreationBlockReason::Upgrade(too_old)
-    } else if is_replicated {
+    let obstacle = if is_replicated {
         ScalableTopicCreationBlockReason::Replication
     } else if crate::migration::is_wanted(control, name.namespace(), &namespace).await? {
         ScalableTopicCreationBlockReason::Migration

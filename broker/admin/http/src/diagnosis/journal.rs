@@ -28,7 +28,6 @@ fn trouble(detour: &LowLatencyStoreStatus) -> Option<(&JournalFallbackReason, &'
     let reason = detour.avoided.as_ref()?;
     let remedy = match reason {
         JournalFallbackReason::Starting | JournalFallbackReason::Stopping => return None,
-        JournalFallbackReason::Upgrade => "upgrade all brokers",
         JournalFallbackReason::Rate => {
             "the journal switches back when the rate falls, or raise `journalDatabaseMaxByteRate`"
         }

@@ -81,13 +81,13 @@ pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord,
         check_prefix(settings, &etcd, &buckets).await?;
         let mut founding = founding(settings, &buckets, Vec::new())?;
         founding.record.migrating = true;
-        founding.record.format = format.in_cluster();
+        founding.record.format = format.number();
         test_store(&buckets.journal, founding.record.id).await?;
         create_or_read_cluster(&etcd, &buckets.storage, &buckets.journal, &founding).await
     };
     let mut record = run(open)?;
     // An interrupted run may have copied a source of another format.
-    record.format = format.in_cluster();
+    record.format = format.number();
     Ok(record)
 }
 

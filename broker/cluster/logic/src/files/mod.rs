@@ -274,21 +274,17 @@ impl<B: Bucket + 'static> BucketFileService<B> {
     }
 
     /// Deletes a shard's files, each given with an upper bound on its size. Objects that cannot be
-    /// deleted are left for the next shard owner's cleanup of orphaned files.
+    /// deleted are left for the leader's cleanup of orphaned files.
     pub(crate) async fn delete(&self, shard: u32, files: &[(BucketFileId, u64)]) {
         let parts = |&(file, bytes): &(BucketFileId, u64)| {
             (0..bytes.div_ceil(PART_BYTES)).map(move |part| file.name(shard, part))
         };
-        self.delete_objects(shard, files.iter().flat_map(parts).collect())
-            .await;
-    }
-
-    async fn delete_objects(&self, shard: u32, names: Vec<String>) {
+        let names = Vec::from_iter(files.iter().flat_map(parts));
         let delete = async || self.bucket.0.delete(&names).await;
         if !names.is_empty()
             && let Err(error) = self.bucket.retry(delete).await
         {
-            tracing::warn!(shard, %error, "{} objects stay in the bucket until the shard moves", names.len());
+            tracing::warn!(shard, %error, "{} objects stay in the bucket until a later sweep", names.len());
         }
     }
 }

@@ -131,15 +131,4 @@ impl<B: Bucket + 'static> BucketFileService<B> {
         (bucket.retry(async || bucket.0.list(&folder, &mut found).await)).await?;
         Ok(MissingAndOrphanedObjects { missing, orphans })
     }
-
-    /// Deletes the orphaned files of a shard's previous owners. Used only in a cluster without
-    /// restore points.
-    pub(crate) async fn sweep(&self, needed: &LiveShardFileSet) -> Result<(), ObjectStoreError> {
-        let shard = needed.manifest.shard;
-        let is_orphan = |file| needed.is_orphan(file) && may_delete(&needed.manifest, file);
-        let listing = self.compare(shard, std::iter::empty(), is_orphan).await?;
-        self.delete_objects(shard, listing.orphans.into_iter().collect())
-            .await;
-        Ok(())
-    }
 }

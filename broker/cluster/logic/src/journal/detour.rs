@@ -17,7 +17,6 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, join3, select};
 use futures_util::stream::FuturesOrdered;
 use prost::Message;
-use vela_base::format::Feature;
 use vela_base::invariant::{broken, subtract};
 use vela_object_store::{Bucket, JournalDatabaseFailureKind, ObjectStoreError, object};
 
@@ -176,9 +175,6 @@ fn report<H: ClusterNodeEnvironment>(
 impl<H: ClusterNodeEnvironment> JournalStoreSwitcher<'_, H> {
     async fn alternate(&self) {
         let (node, config, journal) = (self.node, self.config, &self.node.journal);
-        if !node.replica.borrow().cluster.0.allows(Feature::Detours) {
-            report(node, Some(JournalFallbackReason::Upgrade));
-        }
         upgrade::until_detours(node).await;
         let mut wait_ms = 0;
         loop {

@@ -14,7 +14,6 @@ use crate::files::LiveShardFileSet;
 use crate::format::{BucketFileId, journal_name};
 use crate::host::ClusterNodeEnvironment;
 use crate::node::{ClusterNode, record_retry_outcome};
-use crate::replica::MetadataMirror;
 use crate::shard::OwnedTopicShard;
 use crate::{reader, rounds};
 
@@ -37,7 +36,6 @@ struct BucketAuditor {
 /// Checks each shard for lost and orphaned bucket objects soon after this broker acquires it, and
 /// then once per cleanup interval.
 pub(crate) async fn audit<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    node.until(MetadataMirror::has_points).await;
     node.spawn(audit_rows);
     let mut audit = BucketAuditor::default();
     loop {

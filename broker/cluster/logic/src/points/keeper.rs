@@ -94,7 +94,7 @@ pub(super) fn failure<T>(outcome: &Result<T, ObjectStoreError>) -> Option<String
 
 /// Stores restore points and deletes expired data whenever this broker is the leader.
 pub(crate) async fn keep<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let leads = |it: &MetadataMirror| it.has_points() && it.leader() == Some(node.me.get());
+    let leads = |it: &MetadataMirror| it.leader() == Some(node.me.get());
     loop {
         report(&node, |it| (it.is_passive, it.failure) = (true, None));
         report_failures(&node, |it| (it.journals, it.sweep) = (None, None));

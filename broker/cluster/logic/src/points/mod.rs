@@ -32,8 +32,8 @@ pub use self::keeper::RestorePointSchedule;
 pub(crate) use self::keeper::{RestorePointManager, keep};
 pub(crate) use self::parts::PARTS;
 pub use self::parts::{MetadataRangeId, VersionedMetadataEntry};
-pub(crate) use self::point::refuse_older_etcd;
 pub use self::point::{COUNTER, ClusterRestorePoint, RestorePointIdSequence, choose, newest_after};
+pub(crate) use self::point::{is_possible, read_replica, refuse_older_etcd};
 pub(crate) use self::writer::{store, store_first, store_last};
 
 /// Maximum number of objects per delete request.

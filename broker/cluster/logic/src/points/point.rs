@@ -96,7 +96,9 @@ pub struct ClusterRestorePoint {
     pub parts: Vec<MetadataRangeId>,
 }
 
-async fn read_replica(etcd: &impl CoordinationStore) -> Result<MetadataMirror, ObjectStoreError> {
+pub(crate) async fn read_replica(
+    etcd: &impl CoordinationStore,
+) -> Result<MetadataMirror, ObjectStoreError> {
     let (entries, revision) = etcd.read("").await.map_err(etcd_error)?;
     let cluster = entries.iter().find(|it| it.key == CLUSTER);
     let unknown =
@@ -263,8 +265,8 @@ impl ClusterRestorePoint {
 
 /// Returns whether a restore point can be stored, which requires that the files of all shard
 /// manifests in the metadata store are kept. In storage format 1, shard owners delete those files.
-pub(super) fn is_possible(replica: &MetadataMirror) -> bool {
-    replica.has_points()
+pub(crate) fn is_possible(replica: &MetadataMirror) -> bool {
+    replica.cluster.0.format > 1
         && replica
             .journals
             .values()

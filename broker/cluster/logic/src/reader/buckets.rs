@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use vela_base::format::Feature;
 use vela_object_store::{Bucket, BucketClient, ObjectStoreError};
 
 use super::{brokers_after, find, list};
@@ -99,7 +98,7 @@ impl<'a, B: Bucket> JournalBuckets<'a, B> {
                     first: last.first.max(listed),
                     committed: last.committed,
                     format: cluster.format,
-                    keeps_files: cluster.allows(Feature::RestorePoints),
+                    keeps_files: true,
                     ..unknown(broker, in_storage)
                 }));
             }

@@ -76,6 +76,9 @@ pub async fn repair<B: Bucket + 'static>(
         let mut logs = ShardStateReader::read(access).await?.for_command(command);
         // Check the stores again, because the operator may have taken hours to confirm the repair.
         catalog::check_stores(access, &logs.replica).await?;
+        if crate::upgrade::raise_outdated(etcd, &logs.replica.cluster.0).await? {
+            logs.refresh().await?;
+        }
         let examiner =
             ShardIntegrityChecker::new(&access.storage, command, logs.replica.cluster.0.shards);
         let shards = Box::pin(repair_shards(&examiner, &mut logs, claim, findings));

@@ -15,7 +15,6 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::select;
-use vela_base::format::Feature;
 use vela_object_store::ObjectStoreError;
 
 use super::{RollbackCheckError, check_start, stale_store_message, stamp_in};
@@ -188,7 +187,7 @@ async fn verify<H: ClusterNodeEnvironment>(
 }
 
 /// Reads the cluster's record at startup, and checks the metadata store's PostgreSQL server for
-/// lost changes. Storage formats before 11 have no records of such servers.
+/// lost changes.
 pub(crate) async fn connect<H: ClusterNodeEnvironment>(
     node: &ClusterNode<H>,
 ) -> Result<ClusterRecord, ObjectStoreError> {
@@ -199,10 +198,7 @@ pub(crate) async fn connect<H: ClusterNodeEnvironment>(
     }
     let cluster = read_record(&guard.etcd).await?;
     guard.binding.has_tried.set(true);
-    guard
-        .binding
-        .is_verified
-        .set(!cluster.allows(Feature::RegionState));
+    guard.binding.is_verified.set(false);
     verify(node).await?;
     Ok(cluster)
 }

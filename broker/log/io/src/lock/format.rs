@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use vela_base::format::{Feature, Format};
+use vela_base::format::Format;
 
 use super::{DataDirError, io_at};
 use crate::file::{shard_dir, write_atomically};
@@ -79,8 +79,7 @@ pub(crate) fn write(dir: &Path, format: Format, shards: u32) -> Result<(), DataD
 /// on a full disk the broker must start in order to free space.
 pub(super) fn write_copy(dir: &Path, format: Format, shards: u32) {
     let (file, text) = (dir.join(COPY), text(format, shards));
-    if format.allows(Feature::FormatCopies)
-        && !regular::read(&file).is_ok_and(|found| found == text.as_bytes())
+    if !regular::read(&file).is_ok_and(|found| found == text.as_bytes())
         && let Err(error) = write_atomically(dir, COPY, &[text.as_bytes()])
     {
         let file = file.display();
@@ -117,7 +116,7 @@ pub(crate) fn of_directory(dir: &Path) -> Result<Format, DataDirError> {
         Err(Damaged { .. }) => return Ok(Format::NEWEST),
         found => found?,
     };
-    // Later formats would have left a copy.
+    // Formats from 10 on would have left a copy.
     let stored = own.max(copy).map(|(version, _)| version);
     Ok(stored.map_or(Format::OLDEST_KEPT, Format::of_directory))
 }
@@ -216,9 +215,8 @@ mod tests {
     fn a_start_undoes_the_lower_format_that_an_earlier_repair_has_written() {
         let dir = directory(Format::OLDEST_KEPT);
         let file = start(dir.path()).format_file();
-        assert!(!dir.path().join(COPY).exists());
         assert!(file.upgrade().unwrap() && !file.upgrade().unwrap());
-        write(dir.path(), Format::OLDEST_KEPT, 1).unwrap();
+        fs::write(dir.path().join(FORMAT), text(Format::OLDEST_KEPT, 1)).unwrap();
         start(dir.path());
         assert_eq!(
             read(dir.path()).unwrap(),

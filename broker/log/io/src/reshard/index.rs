@@ -11,7 +11,7 @@ use vela_log::ledgers::ENTRY_OVERHEAD;
 use vela_log::sorted::SortedTableList;
 use vela_log::stored::ReadOnlyShardStorage;
 use vela_log::wal::Checkpoint;
-use vela_log::{EntryRangeInBlock, Feature, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
+use vela_log::{EntryRangeInBlock, LedgerInfo, TopicId, TopicState, catalog, checkpoint};
 
 /// The entries of one ledger in the new log.
 #[derive(Default)]
@@ -55,9 +55,7 @@ pub(super) async fn complete_shard(
     let earlier = new.earlier_tables()?;
     // Store idle topics in catalog files if the old shards did, so that starting the new shards
     // needs no more memory than before.
-    let stores = earlier.is_none()
-        && new.format().allows(Feature::Catalogs)
-        && sources.iter().any(|it| it.has_stored);
+    let stores = earlier.is_none() && sources.iter().any(|it| it.has_stored);
     let mut tables = match earlier {
         Some(tables) => tables,
         None => {

@@ -10,8 +10,6 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use vela_base::format::Feature;
-
 use super::ReshardError;
 use crate::file::{random_nonce, shard_dir, write_atomically};
 use crate::lock::{DataDir, format};
@@ -54,10 +52,7 @@ pub(super) fn begin(data: &DataDir, shards: u32) -> io::Result<PathBuf> {
         fs::create_dir(&dir)?;
         // Builds with storage format 9 would move the new shards into place before checking the
         // format. Adding text that they cannot parse to the marker file stops them.
-        let text = match data.format().allows(Feature::FormatCopies) {
-            true => format!("{shards} in format {}", data.format()),
-            false => shards.to_string(),
-        };
+        let text = format!("{shards} in format {}", data.format());
         write_atomically(&dir, COPYING, &[text.as_bytes()])?;
         sync(data.path())?;
     }

@@ -51,14 +51,9 @@ pub struct CheckpointEncoder {
 
 /// Returns the checkpoint version to write for a storage format.
 fn version(format: Format) -> u32 {
-    if format.allows(Feature::Attributes) {
-        super::VERSION
-    } else if format.allows(Feature::RedeliveryCounts) {
-        super::VERSION_8
-    } else if format.allows(Feature::Catalogs) {
-        super::VERSION_7
-    } else {
-        super::VERSION_6
+    match format.allows(Feature::Attributes) {
+        true => super::VERSION,
+        false => super::VERSION_8,
     }
 }
 
@@ -71,29 +66,19 @@ impl CheckpointEncoder {
 
     /// Like [`Self::new`], but for the given storage format instead of the default.
     pub fn with_format(
-        mut format: Format,
+        format: Format,
         seq: u64,
         next_topic: TopicId,
         tables: &SortedTableList,
         capacity: usize,
     ) -> Self {
-        if !invariant!(
-            format.allows(Feature::Catalogs) || tables.catalog_list().is_empty(),
-            "a shard of format {format} has catalogs"
-        ) {
-            // Upgrade the storage format: a checkpoint that an older broker rejects is better than
-            // one that omits the idle topics stored in catalog files.
-            format = Feature::Catalogs.format();
-        }
         let mut tail = Vec::new();
         put_u32(&mut tail, MAGIC);
         put_u32(&mut tail, version(format));
         put_u64(&mut tail, seq);
         put_u32(&mut tail, next_topic);
         tables.encode(&mut tail);
-        if format.allows(Feature::Catalogs) {
-            tables.encode_catalogs(&mut tail);
-        }
+        tables.encode_catalogs(&mut tail);
         Self {
             version: version(format),
             seq,
@@ -303,7 +288,7 @@ fn end_topic(sink: &mut impl EncoderOutput, topic: &TopicState, version: u32) {
         put_i64(out, sequence.source_ledger);
     }
     put_u64(out, topic.next_index);
-    TopicTxnState::encode(topic.transactions.as_deref(), version, sink);
+    TopicTxnState::encode(topic.transactions.as_deref(), sink);
 }
 
 fn put_cursor(sink: &mut impl EncoderOutput, cursor: &CursorState, version: u32) {

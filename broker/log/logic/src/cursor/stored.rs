@@ -2,7 +2,7 @@
 
 use super::CursorAckState;
 use super::partials::PartialAckMap;
-use crate::fields::{BinaryFieldReader, put_i64, put_len, put_position, put_words};
+use crate::fields::{BinaryFieldReader, put_len, put_position, put_words};
 use crate::pieces::{EncoderOutput, IncrementallyEncodable};
 use crate::positions::following;
 use crate::{Position, PositionSet, RANGE_BYTES, RecordDecodeError, TopicLedgerList};
@@ -21,20 +21,12 @@ impl CursorAckState {
     /// Encodes the cursor for checkpoint version `version`. Large parts are passed to `out` as
     /// snapshots to be encoded later.
     pub(crate) fn encode(&self, out: &mut impl EncoderOutput, version: u32) {
-        let compact = version >= COMPACT_VERSION;
         put_position(out.now(), self.mark_delete);
-        if compact {
-            self.acked.encode(out);
-        } else {
-            let ranges = self.acked.range_count();
-            put_len(out.now(), ranges);
-            let pieces = AckedRangesEncoder(self.acked.clone(), Position::EARLIEST);
-            put_pieces(out, ranges * RANGE_BYTES as usize, pieces);
-        }
-        put_sets(out, &self.partial, compact);
+        self.acked.encode(out);
+        put_sets(out, &self.partial);
         if version >= COUNTS_VERSION {
             match self.redeliveries.pages() {
-                Some(counts) => put_sets(out, counts, compact),
+                Some(counts) => put_sets(out, counts),
                 None => put_len(out.now(), 0),
             }
         }
@@ -105,46 +97,19 @@ impl CursorAckState {
     }
 }
 
-fn put_sets(out: &mut impl EncoderOutput, sets: &PartialAckMap, compact: bool) {
+fn put_sets(out: &mut impl EncoderOutput, sets: &PartialAckMap) {
     put_len(out.now(), sets.len());
     let pieces = AckSetsEncoder {
         sets: sets.clone(),
         last: Position::EARLIEST,
-        compact,
     };
-    put_pieces(out, sets.bytes(), pieces);
-}
-
-fn put_pieces(
-    out: &mut impl EncoderOutput,
-    bytes: usize,
-    pieces: impl IncrementallyEncodable + 'static,
-) {
-    match bytes < PIECE_BYTES {
+    match sets.bytes() < PIECE_BYTES {
         true => out.now().later(pieces),
         false => out.later(pieces),
     }
 }
 
-/// Incremental encoder of acknowledged ranges for checkpoint versions up to 6. Holds the set and
-/// the next position to encode.
-#[derive(Debug)]
-struct AckedRangesEncoder(PositionSet, Position);
-
-impl IncrementallyEncodable for AckedRangesEncoder {
-    fn write_next(&mut self, out: &mut Vec<u8>) -> bool {
-        for _ in 0..PIECE_BYTES / RANGE_BYTES as usize {
-            let Some((first, last)) = self.0.range_from(self.1) else {
-                return false;
-            };
-            put_position(out, first);
-            put_i64(out, last.entry);
-            self.1 = following(last);
-        }
-        true
-    }
-}
-
+/// Reads the acknowledged ranges of checkpoint versions up to 6.
 fn ranges(
     r: &mut BinaryFieldReader<'_>,
     ledgers: &TopicLedgerList,
@@ -166,7 +131,6 @@ fn ranges(
 struct AckSetsEncoder {
     sets: PartialAckMap,
     last: Position,
-    compact: bool,
 }
 
 impl IncrementallyEncodable for AckSetsEncoder {
@@ -175,12 +139,8 @@ impl IncrementallyEncodable for AckSetsEncoder {
         for (at, open) in self.sets.starting_at(following(self.last)) {
             if out.len() >= end {
                 return true;
-            } else if self.compact {
-                put_short_set(out, self.last, at, open);
-            } else {
-                put_position(out, at);
-                put_words(out, open);
             }
+            put_short_set(out, self.last, at, open);
             self.last = at;
         }
         false

@@ -6,7 +6,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::RecordDecodeError;
-use crate::fields::BinaryFieldReader;
+use crate::fields::{BinaryFieldReader, put_i64, put_len, put_position, put_words};
 use crate::testing::{p, pick, positions};
 
 fn topic(shape: &[(i64, i64)]) -> TopicLedgerList {
@@ -162,10 +162,28 @@ fn reloaded(
     t: &TopicLedgerList,
 ) -> Result<(CursorAckState, usize), RecordDecodeError> {
     let mut bytes = Vec::new();
-    c.encode(&mut bytes, version);
+    match version {
+        ..7 => put_version_6(&mut bytes, c),
+        _ => c.encode(&mut bytes, version),
+    }
     let mut reader = BinaryFieldReader::new(&bytes);
     let again = CursorAckState::decode(&mut reader, version, t)?;
     reader.end().map(|()| (again, bytes.len()))
+}
+
+/// Encodes a cursor as checkpoints up to version 6 have it: with ranges and whole ack sets.
+fn put_version_6(out: &mut Vec<u8>, c: &CursorAckState) {
+    put_position(out, c.mark_delete);
+    put_len(out, c.ranges().len());
+    for (first, last) in c.ranges() {
+        put_position(out, first);
+        put_i64(out, last.entry);
+    }
+    put_len(out, c.partial.len());
+    for (at, open) in c.partial.starting_at(Position::EARLIEST) {
+        put_position(out, at);
+        put_words(out, open);
+    }
 }
 
 #[test]

@@ -40,12 +40,11 @@ proptest! {
     }
 
     #[test]
-    fn a_start_that_packs_finds_the_same_state(ops in shard_ops(80), keep in 0..2usize, format in 0..3usize) {
+    fn a_start_that_packs_finds_the_same_state(ops in shard_ops(80), keep in 0..2usize, is_newest: bool) {
         let run = run(&ops);
         let checkpoint = run.checkpoints.first().map(|(_, bytes)| {
             let (seq, it) = checkpoint::decode(bytes).unwrap();
-            let has_counts = it.topics.values().any(|it| it.packed_version() == checkpoint::VERSION_8);
-            let format = if has_counts { Format::NEWEST } else { Format::of_cluster([3, 4, 5][format]) };
+            let format = if is_newest { Format::NEWEST } else { Format::OLDEST_KEPT };
             checkpoint::encode_as(format, seq, it.next_topic, &it.tables, it.topics.values())
         });
         let blocks = run.blocks.values().cloned().map(Ok);

@@ -22,7 +22,7 @@ use crate::sorted::{NewSortedTableParams, ShardFileId, ShardFileSystem, SortedTa
 use crate::stored::rows::entry_id_range;
 use crate::stored::{ReadOnlyShardStorage, SegmentBlockRange};
 use crate::wal::Checkpoint;
-use crate::{Feature, Format, LogRecord, Position, ShardLog, ShardLogConfig, TopicId, TopicState};
+use crate::{Format, LogRecord, Position, ShardLog, ShardLogConfig, TopicId, TopicState};
 
 /// The destination for a repair's new sorted tables, and the log epoch, block number and table id
 /// with which it continues the shard.
@@ -116,7 +116,6 @@ impl ShardIntegrityCheckResult {
         };
         let mut replaced = reader.list().await?;
         if self.has_catalogs {
-            self.format = self.format.max(Feature::Catalogs.format());
             mended.store_idle(&mut tables, &replaced, &to).await?;
         }
         let data = mended.checkpoint(self.format, upto, &tables).await?.into();

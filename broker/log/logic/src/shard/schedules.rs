@@ -6,22 +6,21 @@ use crate::sorted::{
     DelayIndexLookupResult, DelayIndexQuery, DelayIndexReply, DelayedEntryRows, DeliveryTimeKey,
     EntryLookupTarget, SCHEDULED_MAX, SortedTable,
 };
-use crate::{Feature, Position, TopicId, TopicLedgerList};
+use crate::{Position, TopicId, TopicLedgerList};
 
 impl ShardLog {
-    /// Returns the topics whose delayed entries new sorted tables index by delivery time, or `None`
-    /// if the storage format has no such index.
-    pub fn scheduled(&self) -> Option<&TopicIds> {
-        (self.format.allows(Feature::Schedules)).then_some(&self.scheduled)
+    /// Returns the topics whose delayed entries new sorted tables index by delivery time.
+    pub fn scheduled(&self) -> &TopicIds {
+        &self.scheduled
     }
 
     /// Adds a topic to [`Self::scheduled`], so that new sorted tables index its delayed entries.
-    /// Returns false if the storage format has no such index, or too many topics already use it.
+    /// Returns false if too many topics already use it.
     pub fn schedule(&mut self, topic: TopicId) -> bool {
-        if self.scheduled().is_some_and(|it| it.len() < SCHEDULED_MAX) {
+        if self.scheduled.len() < SCHEDULED_MAX {
             self.scheduled.insert(topic);
         }
-        self.scheduled().is_some_and(|it| it.contains(topic))
+        self.scheduled.contains(topic)
     }
 
     /// Returns whether `table` has a usable schedule (index of delayed entries) for `topic`.

@@ -129,9 +129,8 @@ impl TxnCoordinatorState {
         }
     }
 
-    /// Returns the changes that rebuild the coordinator's state. The ranges of committed numbers
-    /// are included only if `with_ranges` is set.
-    pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = TxnStateChange> {
+    /// Returns the changes that rebuild the coordinator's state. They omit the committed numbers.
+    pub(super) fn changes(&self) -> impl Iterator<Item = TxnStateChange> {
         let active = self.active.iter().flat_map(|(&txn, it)| {
             let (role, opened_ms, deadline_ms) = (it.role.clone(), it.opened_ms, it.deadline_ms);
             let added = it
@@ -152,15 +151,10 @@ impl TxnCoordinatorState {
             .chain(added)
             .chain(decided)
         });
-        let committed = self
-            .committed
-            .iter()
-            .take_while(move |_| with_ranges)
-            .map(|(first, last)| TxnStateChange::CommittedNumbers { first, last });
         let numbers = (self.last > 0 || self.forgotten > 0).then_some(TxnStateChange::Numbers {
             forgotten: self.forgotten,
             last: self.last,
         });
-        active.chain(committed).chain(numbers)
+        active.chain(numbers)
     }
 }

@@ -108,7 +108,7 @@ impl TopicTxnState {
 
     /// Encodes the state for a checkpoint, as the list of changes that rebuilds it followed by a
     /// zero byte.
-    pub(crate) fn encode(this: Option<&Self>, version: u32, out: &mut impl EncoderOutput) {
+    pub(crate) fn encode(this: Option<&Self>, out: &mut impl EncoderOutput) {
         out.now().push(this.is_some().into());
         let Some(Self {
             participant,
@@ -117,16 +117,11 @@ impl TopicTxnState {
         else {
             return;
         };
-        let with_ranges = version < crate::checkpoint::VERSION_7;
-        let changes = participant
-            .changes(with_ranges)
-            .chain(coordinator.changes(with_ranges));
+        let changes = participant.changes().chain(coordinator.changes());
         changes.for_each(|change| change.encode(out.now()));
-        if !with_ranges {
-            coordinator.committed.encode(COMMITTED_BLOCK, out.now());
-            out.now().push(ABORTED_SET);
-            participant.aborted.encode(out);
-        }
+        coordinator.committed.encode(COMMITTED_BLOCK, out.now());
+        out.now().push(ABORTED_SET);
+        participant.aborted.encode(out);
         out.now().push(0);
     }
 

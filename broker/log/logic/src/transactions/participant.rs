@@ -456,9 +456,8 @@ impl TxnParticipantState {
             .for_each(|joined| joined.reserved.retain(|(of, _)| *of != cursor));
     }
 
-    /// Returns the changes that rebuild the participant's state. The ranges of aborted entries are
-    /// included only if `with_ranges` is set.
-    pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = TxnStateChange> {
+    /// Returns the changes that rebuild the participant's state. They omit the aborted entries.
+    pub(super) fn changes(&self) -> impl Iterator<Item = TxnStateChange> {
         let open = self.open.iter().flat_map(move |(&txn, joined)| {
             let join = TxnStateChange::Joined {
                 txn,
@@ -493,14 +492,6 @@ impl TxnParticipantState {
                     ack_set: ack_set.clone(),
                 },
             );
-        let aborted =
-            self.aborted
-                .ranges()
-                .take_while(move |_| with_ranges)
-                .map(|(first, last)| TxnStateChange::AbortedEntries {
-                    first,
-                    last: last.entry,
-                });
         let ended = self
             .ended_by_clients
             .iter()
@@ -517,10 +508,6 @@ impl TxnParticipantState {
                 TxnStateChange::Ended { txn, decision },
             ]
         });
-        cancelled
-            .chain(open)
-            .chain(through)
-            .chain(aborted)
-            .chain(ended)
+        cancelled.chain(open).chain(through).chain(ended)
     }
 }

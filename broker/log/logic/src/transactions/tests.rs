@@ -9,15 +9,32 @@ fn id(number: u64) -> TxnId {
     TxnId::new(3, number).unwrap()
 }
 
-fn encoded(state: &TopicTxnState, version: u32) -> Vec<u8> {
+fn encoded(state: &TopicTxnState) -> Vec<u8> {
     let mut bytes = Vec::new();
-    TopicTxnState::encode(Some(state), version, &mut bytes);
+    TopicTxnState::encode(Some(state), &mut bytes);
+    bytes
+}
+
+/// Encodes the state as checkpoints up to version 6 have it: with a change for each range.
+fn encoded_with_ranges(state: &TopicTxnState) -> Vec<u8> {
+    let (participant, coordinator) = (&state.participant, &state.coordinator);
+    let aborted = participant.aborted.ranges().map(|(first, last)| {
+        let last = last.entry;
+        TxnStateChange::AbortedEntries { first, last }
+    });
+    let committed = (coordinator.committed.iter())
+        .map(|(first, last)| TxnStateChange::CommittedNumbers { first, last });
+    let mut bytes = vec![1];
+    (participant.changes().chain(aborted))
+        .chain(committed.chain(coordinator.changes()))
+        .for_each(|change| change.encode(&mut bytes));
+    bytes.push(0);
     bytes
 }
 
 fn rebuilt(state: &TopicTxnState) -> TopicTxnState {
-    let [old, new] =
-        [6, 7].map(|it| TopicTxnState::decode(&mut BinaryFieldReader::new(&encoded(state, it))));
+    let [old, new] = [encoded_with_ranges(state), encoded(state)]
+        .map(|it| TopicTxnState::decode(&mut BinaryFieldReader::new(&it)));
     assert_eq!(old, new);
     *new.unwrap().unwrap()
 }
@@ -71,7 +88,7 @@ fn the_oldest_outcomes_are_forgotten_and_never_taken_for_an_abort() {
     );
     assert_eq!(rebuilt(&state), state);
     assert!(state.coordinator.outcome_bytes() < 4 * OUTCOMES_MAX);
-    assert!(encoded(&state, 7).len() < 3 * OUTCOMES_MAX);
+    assert!(encoded(&state).len() < 3 * OUTCOMES_MAX);
 }
 
 #[test]

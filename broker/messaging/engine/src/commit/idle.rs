@@ -81,16 +81,6 @@ impl CommitLog {
     /// Unloads a topic by packing its state into a compact record. Returns `false` if the state
     /// cannot be packed; otherwise the caller must drop the state in the same event loop iteration.
     pub(crate) fn pack(&mut self, state: &mut CopyOnWriteTopicState, since: u32) -> bool {
-        if !self
-            .log
-            .format()
-            .allows(vela_log::Feature::RedeliveryCounts)
-        {
-            // Drop the redelivery counts, or older broker versions could not read the catalog file
-            // that later stores this topic's state.
-            let cursors = state.change(&mut self.checkpoint).cursors.values_mut();
-            cursors.for_each(|it| it.acks.forget_redeliveries());
-        }
         let Some(topic) = IdleTopic::pack(state, since) else {
             return false;
         };

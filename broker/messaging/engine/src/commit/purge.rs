@@ -49,12 +49,8 @@ impl CommitLog {
             slowest
                 .is_some_and(|it| it.acked().len() * size >= self.log.segment_bytes() / WORTH_SHARE)
         };
-        // A storage format without delivery time indexes cannot remove entries from the middle of a
-        // ledger either.
-        let scheduled = self.log.scheduled();
         (self.disk.is_full() || !self.purge.is_paused(now_ms))
-            && scheduled
-                .is_some_and(|it| it.contains(state.id) || self.must_purge(now_ms) || has_holes())
+            && (self.log.scheduled().contains(state.id) || self.must_purge(now_ms) || has_holes())
     }
 
     /// Returns whether the disk is or recently was full. A ledger's last entries may then wait for

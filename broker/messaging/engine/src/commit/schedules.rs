@@ -49,7 +49,7 @@ impl CommitLog {
     /// Requests that all committed log blocks be sorted into a table now, regardless of age, at
     /// most once per `HURRY_MS`.
     pub(crate) fn hurry_sort(&mut self, now_ms: u64) {
-        if self.log.scheduled().is_some() && now_ms >= self.schedules.hurry_at {
+        if now_ms >= self.schedules.hurry_at {
             self.schedules.hurry_at = now_ms + HURRY_MS;
             self.schedules.sort_through = self.log.committed();
             self.offload.has_news = true;

@@ -9,7 +9,6 @@ mod pending;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use vela_base::format::Feature;
 use vela_limiter::{Charge, FixedShares, Kind, Owner};
 use vela_proto::ServerError;
 
@@ -149,8 +148,7 @@ impl PerCoreSchemaRegistry {
                         return self.read(cx, id, Vec::new(), waiting, tries);
                     };
                     if tries < MAX_TRIES {
-                        let format = cx.format.unwrap_or_default();
-                        let change = known.record.change(&versions, expected, format);
+                        let change = known.record.change(&versions, expected);
                         let new = NewSchemaVersion {
                             version,
                             change,
@@ -434,10 +432,7 @@ impl PerCoreSchemaRegistry {
                 return self.read(cx, id, copied.collect(), waiting, tries);
             }
             Err(MetadataWriteError::Refused(text)) => {
-                let mut text = format!("The schema cannot be stored: {text}");
-                if let Err(too_old) = cx.format.unwrap_or_default().require(Feature::SchemaKeys) {
-                    text = format!("{text}. A key for each version {too_old}");
-                }
+                let text = format!("The schema cannot be stored: {text}");
                 Err((ServerError::IncompatibleSchema, text))
             }
             Err(MetadataWriteError::NotMade(text) | MetadataWriteError::Failed(text)) => {

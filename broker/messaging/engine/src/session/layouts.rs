@@ -10,7 +10,6 @@ mod members;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use vela_base::format::Feature;
 use vela_limiter::{Charge, Kind};
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
 
@@ -234,10 +233,7 @@ pub(super) fn creation(
 fn creation_refusal(cx: &EngineContext, topic: &TopicName) -> Option<String> {
     let mut targets = replication::of_topic(&cx.metadata, topic).targets(&cx.settings.cluster_name);
     let namespace = cx.metadata.namespace(topic.namespace());
-    let format = cx.format.unwrap_or_default();
-    let obstacle = if let Err(too_old) = format.require(Feature::ScalableTopics) {
-        ScalableTopicCreationBlockReason::Upgrade(too_old)
-    } else if targets.next().is_some() {
+    let obstacle = if targets.next().is_some() {
         ScalableTopicCreationBlockReason::Replication
     } else if namespace.is_some_and(|it| it.migration.is_some()) {
         ScalableTopicCreationBlockReason::Migration

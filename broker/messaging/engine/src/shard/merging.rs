@@ -5,7 +5,7 @@ use vela_base::invariant::subtract;
 use vela_limiter::Reason;
 use vela_log::sorted::BackgroundIoResult;
 use vela_log::wal::{OffloadState, WalError};
-use vela_log::{Feature, Position, TopicId};
+use vela_log::{Position, TopicId};
 
 use super::damage::DamagedDataLocation;
 use super::storage::first_id;
@@ -168,9 +168,6 @@ impl Shard {
     /// job that moves such state to disk. So with a fixed budget, the more topics were waiting, the
     /// more slowly they would be stored.
     fn haste(&self) -> usize {
-        if !self.commits.log.format().allows(Feature::Catalogs) {
-            return 1;
-        }
         (self.commits.idle().packed() / HASTE_TOPICS).clamp(1, HASTE_MAX)
     }
 

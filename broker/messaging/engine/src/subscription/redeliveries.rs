@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use vela_base::invariant::broken;
-use vela_log::{Feature, LogRecord, Position};
+use vela_log::{LogRecord, Position};
 
 use super::{Subscription, TopicLogView};
 use crate::base::keys::ConsumerKey;
@@ -104,7 +104,6 @@ pub(crate) fn count(
     sub.memory.note(counts.len());
     if let Some(cursor) = sub.cursor
         && !counts.is_empty()
-        && log.commits.log.format().allows(Feature::RedeliveryCounts)
     {
         log.commits.append(&LogRecord::Redelivered {
             topic: state.id,

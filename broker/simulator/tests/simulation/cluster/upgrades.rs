@@ -9,29 +9,25 @@ use vela_cluster::format::{
 };
 use vela_cluster::points::ClusterRestorePoint;
 use vela_cluster::store::{MetadataTxnCheck, MetadataTxnOp};
-use vela_cluster::{BrokerId, CoordinationStore, JournalFallbackReason};
-use vela_log::sorted::SortedTableList;
-use vela_log::{Format, checkpoint};
+use vela_cluster::{BrokerId, CoordinationStore};
+use vela_log::Format;
 use vela_simulator::client::say;
 use vela_simulator::cluster::etcd::EtcdValue;
-use vela_simulator::cluster::{
-    DATABASE, InjectedClusterFault, SimulatedCluster, SimulatedServerConnection,
-};
+use vela_simulator::cluster::{InjectedClusterFault, SimulatedCluster, SimulatedServerConnection};
 use vela_simulator::rng::seeds;
 
 use super::journals::{
     assert_all_delivered, assert_waits_for, journal, kill_busiest, load, outcome,
 };
 use super::opening::open;
-use super::{MINUTE, Run, config, detours};
+use super::{MINUTE, Run, config};
 
 fn start(seed: u64, format: u32) -> Run {
     println!("VELA_SIM_SEED={seed}");
     let mut config = config(seed, InjectedClusterFault::None);
     (config.brokers, config.node.shards, config.node.balances) = (3, 3, true);
     (config.node.lease_ms, config.node.round_ms) = (5000, 2000);
-    config.settings.unload_at_once(format >= 3);
-    config.detour = (format == 2).then(detours::database);
+    config.settings.unload_at_once(true);
     let (cluster, is_calm) = (SimulatedCluster::new(seed, config), false);
     let record = ClusterRecord {
         format,
@@ -59,8 +55,14 @@ fn start(seed: u64, format: u32) -> Run {
     let run = Run { cluster, is_calm };
     run.await_owners();
     run.cluster.pass(1000);
+    run
+}
+
+/// Starts a cluster of format 11 whose brokers count as those of the release with that format.
+fn start_released(seed: u64) -> Run {
+    let run = start(seed, 11);
     for broker in run.cluster.processes() {
-        outdate_record(&run.cluster, broker.id.get());
+        outdate_record(&run.cluster, broker.id.get(), 11);
     }
     run
 }
@@ -116,7 +118,7 @@ fn upgrade(cluster: &SimulatedCluster) -> Result<(), String> {
 
 #[test]
 fn the_newest_format_waits_for_the_command_and_that_for_the_last_earlier_broker() {
-    let run = start(0, 7);
+    let run = start_released(0);
     let (cluster, topics) = (&run.cluster, load(&run.cluster));
     for earlier in Vec::from_iter(cluster.processes()) {
         let refusal = upgrade(cluster).unwrap_err();
@@ -126,7 +128,7 @@ fn the_newest_format_waits_for_the_command_and_that_for_the_last_earlier_broker(
         );
         earlier.kill();
         cluster.pass(30_000);
-        assert_eq!(format(cluster), 7);
+        assert_eq!(format(cluster), 11);
     }
     upgrade(cluster).unwrap();
     assert_eq!(record(cluster).unwrap().written_format(), Format::NEWEST);
@@ -138,7 +140,7 @@ fn the_newest_format_waits_for_the_command_and_that_for_the_last_earlier_broker(
 
 #[test]
 fn an_upgrade_without_the_bucket_is_completed_by_a_later_leader() {
-    let run = start(0, 7);
+    let run = start_released(0);
     let (cluster, store) = (&run.cluster, &run.cluster.servers.store);
     cluster.processes().for_each(|it| it.kill());
     cluster.pass(MINUTE);
@@ -152,23 +154,8 @@ fn an_upgrade_without_the_bucket_is_completed_by_a_later_leader() {
     check_points(cluster);
 }
 
-/// Rewrites a journal's etcd record to contain only the fields of the cluster's current format.
-fn outdate_record(cluster: &SimulatedCluster, broker: BrokerId) {
-    let (servers, key) = (Rc::clone(&cluster.servers), key(JOURNALS, broker));
-    let whole = servers.journal_record(broker).unwrap();
-    let record = match format(cluster) {
-        1 => JournalRecord {
-            name: whole.name,
-            first: whole.first,
-            ..JournalRecord::default()
-        },
-        format => JournalRecord {
-            format,
-            in_storage: false,
-            detour_url: String::new(),
-            ..whole
-        },
-    };
+fn rewrite(cluster: &SimulatedCluster, key: String, record: &impl Message) {
+    let servers = Rc::clone(&cluster.servers);
     let check = MetadataTxnCheck::Revision(key.clone(), servers.etcd.borrow().keys[&key].changed);
     let put = MetadataTxnOp::Put(key, record.encode_to_vec().into(), None);
     let link = SimulatedServerConnection::new(&servers);
@@ -176,7 +163,21 @@ fn outdate_record(cluster: &SimulatedCluster, broker: BrokerId) {
     assert!(outcome(cluster, commit).unwrap().is_some());
 }
 
-/// Rewrites a journal's objects to contain only the fields of the cluster's current format.
+/// Rewrites a journal's etcd record as a broker stores it whose newest format is `format`.
+fn outdate_record(cluster: &SimulatedCluster, broker: BrokerId, format: u32) {
+    let whole = cluster.servers.journal_record(broker).unwrap();
+    let record = match format {
+        1 => JournalRecord {
+            name: whole.name,
+            first: whole.first,
+            ..JournalRecord::default()
+        },
+        format => JournalRecord { format, ..whole },
+    };
+    rewrite(cluster, key(JOURNALS, broker), &record);
+}
+
+/// Rewrites a journal's objects to contain only the fields of format 1.
 fn outdate_objects(cluster: &SimulatedCluster, broker: BrokerId) {
     for (name, stored) in journal(cluster, broker, 0) {
         let JournalObject {
@@ -201,22 +202,15 @@ fn outdate_objects(cluster: &SimulatedCluster, broker: BrokerId) {
     }
 }
 
-fn await_automatic_format(cluster: &SimulatedCluster) {
-    let keeps_files = |id| (cluster.servers.journal_record(id)).is_some_and(|it| it.keeps_files);
-    let is_done = || {
-        record(cluster).unwrap().written_format() == Format::NEWEST
-            && cluster.processes().all(|it| keeps_files(it.id.get()))
-    };
+/// Waits until the cluster has completed its rise to `format`.
+fn await_format(cluster: &SimulatedCluster, format: u32) {
+    let is_done =
+        || record(cluster).is_some_and(|it| (it.format, it.earlier_format) == (format, 0));
     assert!(cluster.pass_until(MINUTE, is_done));
     check_points(cluster);
-    // A broker of format 1 can register only if the `starts` key is a number or does not exist.
+    // An earlier version can register only if it knows the suffix of the `starts` key.
     let starts = cluster.servers.etcd.borrow().keys["starts"].bytes.clone();
-    assert!(
-        std::str::from_utf8(&starts)
-            .unwrap()
-            .parse::<u64>()
-            .is_err()
-    );
+    assert!(starts.ends_with(format!(" format {format}").as_bytes()));
     assert!(
         cluster
             .processes()
@@ -225,113 +219,45 @@ fn await_automatic_format(cluster: &SimulatedCluster) {
 }
 
 #[test]
-fn the_format_rises_when_the_last_journal_of_format_1_is_taken_over() {
+fn a_cluster_below_format_9_rises_to_the_newest_and_takes_over_a_journal_of_format_1() {
     for seed in seeds(3) {
         let run = start(seed, 1);
         let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
+        await_format(cluster, Format::NEWEST.number());
         cluster.pass(12_000);
-        assert!(
-            servers
-                .books
-                .borrow()
-                .counts
-                .contains_key("trimmed journal objects")
-        );
         let dead = kill_busiest(cluster);
-        outdate_record(cluster, dead);
+        outdate_record(cluster, dead, 1);
         outdate_objects(cluster, dead);
         cluster.processes().for_each(|it| it.kill());
-        let watching = Rc::clone(cluster);
-        cluster.spawn(async move {
-            while watching.servers.journal_record(dead).is_some() {
-                assert_eq!(format(&watching), 1);
-                watching.servers.sleep(100).await;
-            }
-        });
-        assert_waits_for(
-            cluster,
-            dead,
-            servers.journal_record(dead).unwrap().first,
-            false,
-        );
-        await_automatic_format(cluster);
+        let first = servers.journal_record(dead).unwrap().first;
+        assert_waits_for(cluster, dead, first, false);
         assert_all_delivered(&run, &topics);
-        await_automatic_format(cluster);
     }
 }
 
 #[test]
-fn an_upgrade_amid_faults_loses_nothing() {
+fn a_roll_amid_faults_raises_format_9_to_11_and_loses_nothing() {
     for seed in seeds(4) {
-        let run = start(seed, 1);
+        let run = start_released(seed);
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
+        let outdated = ClusterRecord {
+            format: 7,
+            ..record(cluster).unwrap()
+        };
+        rewrite(cluster, CLUSTER.into(), &outdated);
         let (earlier, topics) = (Vec::from_iter(cluster.processes()), load(cluster));
+        let last = earlier.iter().map(|it| it.id.get()).max();
         servers.store.fault_one_in.set(100);
         for step in 0..16 {
             run.strike();
             cluster.pass(servers.below(4000));
-            let has_journal = |id| servers.journal_record(id).is_some();
-            assert!(format(cluster) == 1 || !earlier.iter().any(|it| has_journal(it.id.get())));
+            let has_joined = cluster.processes().any(|it| Some(it.id.get()) > last);
+            assert!(format(cluster) == 11 || !has_joined);
             earlier.iter().take(step / 3).for_each(|it| it.kill());
         }
         assert_all_delivered(&run, &topics);
-        await_automatic_format(cluster);
+        await_format(cluster, 11);
     }
-}
-
-#[test]
-fn no_journal_takes_a_detour_beside_a_broker_of_format_2() {
-    let run = start(0, 2);
-    let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
-    for earlier in Vec::from_iter(cluster.processes()) {
-        cluster.pass(15_000);
-        assert!(
-            cluster
-                .processes()
-                .all(|it| detours::avoided(cluster, &it) == Some(JournalFallbackReason::Upgrade))
-        );
-        assert!(servers.store.open(DATABASE).objects.borrow().is_empty());
-        earlier.kill();
-    }
-    await_automatic_format(cluster);
-    // A broker of format 2 cannot register either.
-    assert!(
-        !servers.etcd.borrow().keys["starts"]
-            .bytes
-            .ends_with(b" upgraded")
-    );
-    detours::await_database(cluster);
-    assert_all_delivered(&run, &topics);
-}
-
-#[test]
-fn running_shards_write_the_new_format_when_the_last_broker_of_format_3_has_gone() {
-    let run = start(0, 3);
-    let (cluster, topics) = (&run.cluster, load(&run.cluster));
-    let objects = || cluster.servers.store.objects.borrow();
-    let has_catalog = || objects().keys().any(|it| it.contains(".catalog"));
-    let has_checkpoint = |format| {
-        let empty = checkpoint::encode_as(format, 0, 0, &SortedTableList::default(), []);
-        objects()
-            .values()
-            .any(|it| it.windows(8).any(|it| *it == empty[..8]))
-    };
-    cluster.pass(10_000);
-    assert_all_delivered(&run, &topics);
-    for earlier in Vec::from_iter(cluster.processes()) {
-        cluster.pass(30_000);
-        assert!(
-            has_checkpoint(Format::of_cluster(3))
-                && !has_checkpoint(Format::OLDEST_KEPT)
-                && !has_catalog()
-        );
-        earlier.kill();
-    }
-    await_automatic_format(cluster);
-    let epochs = || [0, 1, 2].map(|it| cluster.servers.shard_record(it).manifest.epoch);
-    let before = epochs();
-    assert!(cluster.pass_until(MINUTE, has_catalog));
-    assert_eq!(epochs(), before, "no shard has moved");
 }
 
 const JOBS: &str = "persistent://public/default/jobs";
@@ -352,17 +278,15 @@ async fn reject(cluster: Rc<SimulatedCluster>) -> u32 {
 }
 
 #[test]
-fn redelivery_counts_are_stored_from_format_5_on_and_then_survive_each_take_over() {
+fn redelivery_counts_survive_each_take_over_in_a_cluster_that_began_without_them() {
     let run = start(0, 4);
     let cluster = &run.cluster;
     let next_count = || {
         cluster.pass(MINUTE);
         outcome(cluster, reject(Rc::clone(cluster)))
     };
-    assert_eq!([next_count(), next_count()], [0, 0]);
     for count in 0..3 {
         cluster.processes().for_each(|it| it.kill());
-        await_automatic_format(cluster);
         assert_eq!(next_count(), count);
     }
 }

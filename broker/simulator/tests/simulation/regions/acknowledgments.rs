@@ -139,25 +139,6 @@ fn nothing_is_inferred_of_entries_that_the_sender_has_trimmed() {
 }
 
 #[test]
-fn an_upgrade_passes_on_what_was_consumed_before_it_and_not_what_has_expired() {
-    let regions = &mut subscribed(2, &SimulatedBrokerConfig::sized(1, 1));
-    for region in 0..2 {
-        create(regions, region, Position::EARLIEST);
-        replicate(regions, region);
-    }
-    publish(regions, TOPIC, &["1"]);
-    admin(regions, 1, "r", SubscriptionRequest::ExpireBefore(u64::MAX));
-    publish(regions, TOPIC, &["2", "3"]);
-    work(regions, 0, |it| it == "3");
-    for region in 0..2 {
-        regions.world(region).config.format = Some(Format::NEWEST);
-        regions.crash(region, |_, _| TornWrite::All);
-        assert_eq!(backlog(regions, 0), ["1", "2"]);
-    }
-    assert_eq!(backlog(regions, 1), ["2"]);
-}
-
-#[test]
 fn an_open_transaction_does_not_hold_the_backlog_before_it() {
     let regions = &mut two_regions();
     create(regions, 0, Position::EARLIEST);

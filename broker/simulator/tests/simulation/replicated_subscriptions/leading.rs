@@ -2,8 +2,13 @@
 
 use prost::Message;
 use vela_engine::PerCoreBrokerEngine as _;
-use vela_engine::admin::SubscriptionRequest;
+use vela_engine::admin::replication::{
+    ReplicationTargetTopicState, ReplicatorState, ReplicatorStatusReport,
+};
+use vela_engine::admin::{AdminRequest, SubscriptionRequest};
+use vela_engine::name::TopicName;
 use vela_proto as proto;
+use vela_simulator::client::ScriptedClient;
 
 use super::{REQUEST, RESPONSE, Scene, UPDATE, at};
 
@@ -49,9 +54,28 @@ impl Scene {
 
     fn subscribed(clusters: &[&str]) -> Scene {
         let mut scene = Scene::new(clusters);
+        let producer = ScriptedClient::producing(&mut scene.world, 0, &scene.topic);
+        for cluster in clusters.iter().filter(|it| **it != "a") {
+            scene.greet(cluster);
+        }
         let (client, _) = scene.consume(1);
         scene.leave(&client);
+        scene.leave(&producer);
         scene
+    }
+
+    /// Reports the handshake by which a replicator learns that its target is Pulsar.
+    fn greet(&mut self, cluster: &str) {
+        let address = format!("{cluster}:6650");
+        let report = ReplicatorStatusReport {
+            topic: TopicName::parse(&self.topic).unwrap(),
+            cluster: cluster.into(),
+            state: ReplicatorState::Connected { address },
+            dropped: 0,
+            greeting: Some(ReplicationTargetTopicState::default()),
+        };
+        self.world.request(1, AdminRequest::ReplicatorState(report));
+        self.world.run_until_idle();
     }
 }
 

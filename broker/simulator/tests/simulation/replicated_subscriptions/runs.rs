@@ -179,7 +179,6 @@ fn a_message_that_reaches_the_third_region_late_is_acknowledged_there_too() {
     regions.set_reachable(1, 2, true);
     regions.pass(30_000, 1000);
     let stats = regions.world(2).stats(TOPIC);
-    assert_eq!(stats.replicators["b"].messages_in, 1);
     assert_eq!(stats.subscriptions["r"].backlog, 0);
 
     let ends = |regions: &mut SimulatedRegions| {
@@ -188,6 +187,11 @@ fn a_message_that_reaches_the_third_region_late_is_acknowledged_there_too() {
     let before = ends(&mut regions);
     regions.pass(40_000, 2000);
     assert_eq!(ends(&mut regions), before);
+
+    let world = regions.world(2);
+    let mut reader = ScriptedClient::connect(world, 0);
+    reader.consume(world, TOPIC, "all", false, 1, 10);
+    assert_eq!(reader.texts(world), ["m"]);
 }
 
 #[test]

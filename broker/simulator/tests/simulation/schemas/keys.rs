@@ -5,7 +5,6 @@ use vela_codec::entry::Entry;
 use vela_engine::MetadataWriteError;
 use vela_engine::admin::TopicRequest;
 use vela_engine::name::TopicName;
-use vela_log::Format;
 use vela_metadata::Table;
 use vela_schema::SchemaRecord;
 use vela_simulator::rng::{Rng, seeds};
@@ -23,27 +22,34 @@ fn numbered(n: u64) -> proto::Schema {
     avro(&[&format!("f{n}:int?")])
 }
 
-fn set_format(world: &mut World, format: Format) {
-    for core in 0..world.config.cores {
-        let now = world.now;
-        world.engine_mut(core).format_raised(format, now);
-    }
-}
-
 /// Creates a topic with `count` schema versions, each registered by a producer with the same
 /// number.
-fn with_versions(count: u64, format: Format) -> Scene {
+fn with_versions(count: u64) -> Scene {
     let mut scene = Scene::new(world(), 0);
-    set_format(&mut scene.world, format);
     for n in 0..count {
         assert_eq!(scene.open(TOPIC, n, Some(numbered(n))), Ok(version(n)));
     }
     scene
 }
 
-fn crash(scene: &mut Scene, format: Format) {
+/// Like [`with_versions`], with the record that formats before 11 have stored.
+fn with_versions_in_one_key(count: u64) -> Scene {
+    let mut scene = with_versions(count);
+    let world = &mut scene.world;
+    let mut record = SchemaRecord::read(id(), world.metadata(&id().key()).unwrap()).unwrap();
+    while let Some((number, key)) = record.missing() {
+        let stored = SchemaRecord::read_version(number, world.metadata(&key).unwrap());
+        record.fill(Some(stored.unwrap()));
+        world.delete_metadata(&key);
+    }
+    world.put_metadata(&id().key(), &record.versions().write());
+    assert_eq!(keys(world).len(), 1);
+    crash(&mut scene);
+    scene
+}
+
+fn crash(scene: &mut Scene) {
     scene.world.crash(|_, _| TornWrite::Nothing);
-    set_format(&mut scene.world, format);
     scene.client = ScriptedClient::connect(&mut scene.world, 0);
 }
 
@@ -67,7 +73,7 @@ fn delete_schema(world: &mut World, mut goes_on: impl FnMut(&mut World) -> bool)
     let record = SchemaRecord::read(id(), value).unwrap();
     let mut versions = record.versions().clone();
     versions.delete();
-    let change = record.change(&versions, stored, Format::NEWEST);
+    let change = record.change(&versions, stored);
     for (key, value) in change.copies {
         if !goes_on(world) {
             return;
@@ -112,21 +118,17 @@ fn check_entries(scene: &mut Scene) -> usize {
 }
 
 #[test]
-fn each_entry_keeps_its_schema_through_an_upgrade_deletions_and_crashes() {
+fn each_entry_keeps_its_schema_through_deletions_and_crashes() {
     for seed in seeds(60) {
         println!("seed {seed}");
-        let (mut rng, mut format) = (Rng::new(seed), Format::OLDEST_KEPT);
-        let mut scene = with_versions(0, format);
+        let mut rng = Rng::new(seed);
+        let mut scene = with_versions(0);
         for round in 0..16 {
             assert_eq!(check_entries(&mut scene), round);
-            if rng.one_in(3) {
-                format = Format::NEWEST;
-                set_format(&mut scene.world, format);
-            }
             let rival = ScriptedClient::connect(&mut scene.world, 1);
             let schema = Some(numbered(rng.below(20)));
             rival.say(&mut scene.world, &producer(TOPIC, 1, 1, schema));
-            let deletes = format == Format::NEWEST && rng.one_in(3);
+            let deletes = rng.one_in(3);
             let mut goes_on = |world: &mut World| {
                 (0..rng.below(24)).for_each(|_| world.random_step(&mut rng));
                 !rng.one_in(3)
@@ -135,10 +137,9 @@ fn each_entry_keeps_its_schema_through_an_upgrade_deletions_and_crashes() {
                 delete_schema(&mut scene.world, &mut goes_on);
             }
             if !goes_on(&mut scene.world) {
-                crash(&mut scene, format);
+                crash(&mut scene);
             }
             publish(&mut scene, numbered(rng.below(20)));
-            assert!(format == Format::NEWEST || keys(&scene.world).len() == 1);
         }
         scene
             .world
@@ -150,8 +151,7 @@ fn each_entry_keeps_its_schema_through_an_upgrade_deletions_and_crashes() {
 #[test]
 fn a_crash_after_any_write_of_a_conversion_keeps_all_numbers() {
     for requests in 0..7 {
-        let mut scene = with_versions(4, Format::OLDEST_KEPT);
-        set_format(&mut scene.world, Format::NEWEST);
+        let mut scene = with_versions_in_one_key(4);
         scene
             .client
             .say(&mut scene.world, &producer(TOPIC, 4, 50, Some(numbered(4))));
@@ -161,7 +161,7 @@ fn a_crash_after_any_write_of_a_conversion_keeps_all_numbers() {
                 .run_except(|step| *step == SimulationStep::Metadata);
             scene.world.apply(SimulationStep::Metadata, usize::MAX);
         }
-        crash(&mut scene, Format::NEWEST);
+        crash(&mut scene);
         for n in (0..5).rev() {
             assert_eq!(scene.open(TOPIC, n, Some(numbered(n))), Ok(version(n)));
         }
@@ -171,7 +171,7 @@ fn a_crash_after_any_write_of_a_conversion_keeps_all_numbers() {
 
 #[test]
 fn deleted_versions_are_served_by_number_and_bind_no_new_one() {
-    let mut scene = with_versions(2, Format::NEWEST);
+    let mut scene = with_versions(2);
     delete_schema(&mut scene.world, |_| true);
     scene.world.run_until_idle();
     assert!(scene.get(TOPIC, None).schema.is_none());
@@ -183,7 +183,7 @@ fn deleted_versions_are_served_by_number_and_bind_no_new_one() {
 
 #[test]
 fn a_writer_deletes_its_copy_of_a_schema_that_was_erased_meanwhile() {
-    let mut scene = with_versions(1, Format::NEWEST);
+    let mut scene = with_versions(1);
     scene
         .client
         .say(&mut scene.world, &producer(TOPIC, 1, 50, Some(numbered(1))));
@@ -214,7 +214,7 @@ fn a_client_retries_a_failed_write_and_not_a_refused_one() {
             ServerError::NotAllowedError,
         ),
     ] {
-        let mut scene = with_versions(0, Format::NEWEST);
+        let mut scene = with_versions(0);
         scene.get(TOPIC, None);
         let (world, client) = (&mut scene.world, &mut scene.client);
         client.say(world, &producer(TOPIC, 1, 50, Some(numbered(0))));
@@ -237,7 +237,7 @@ fn a_client_retries_a_failed_write_and_not_a_refused_one() {
 
 #[test]
 fn a_consumer_that_fits_a_deleted_schema_may_read_its_backlog() {
-    let mut scene = with_versions(2, Format::NEWEST);
+    let mut scene = with_versions(2);
     let world = &mut scene.world;
     delete_schema(world, |_| true);
     delete_schema(world, |_| true);
@@ -254,7 +254,7 @@ fn a_consumer_that_fits_a_deleted_schema_may_read_its_backlog() {
 
 #[test]
 fn a_stored_version_is_answered_while_a_new_one_waits_for_the_store() {
-    let world = &mut with_versions(1, Format::NEWEST).world;
+    let world = &mut with_versions(1).world;
     let [mut writer, mut reader] = [0, 0].map(|core| ScriptedClient::connect(world, core));
     let request = |n| say::get_or_create_schema(TOPIC, n, numbered(n), None);
     writer.say(world, &request(1));

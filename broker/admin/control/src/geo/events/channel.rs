@@ -9,7 +9,6 @@ use crate::partitioned::PARTITIONS_MAX;
 use crate::subscriptions::cursor_at;
 use crate::{ControlPlane, Result, error};
 use serde_json::json;
-use vela_base::format::Feature;
 use vela_engine::admin::{AdminResponse, SubscriptionRequest, TopicRequest};
 use vela_engine::metadata::global::{EVENTS, TOPIC_QUOTAS, is_events_topic};
 use vela_engine::metadata::topic_policies_key;
@@ -166,7 +165,7 @@ async fn mark(control: &ControlPlane, events: &TopicName, is_new: bool) -> Resul
     if !is_followed(&document) {
         document.extend(exemptions());
     }
-    if is_new && control.format().allows(Feature::Replication) {
+    if is_new {
         document.insert(GUARDED.to_owned(), true.into());
     }
     let from = match document.contains_key(GUARDED) {

@@ -6,9 +6,9 @@
 
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
+use vela_log::LogRecord;
 use vela_log::catalog::{CatalogJobResult, IdleTopicCatalogListChange};
 use vela_log::sorted::SortedTableJob;
-use vela_log::{Feature, LogRecord};
 
 use super::SortedTableJobScheduler;
 use super::decisions::begin;
@@ -92,10 +92,9 @@ impl SortedTableJobScheduler {
     ) {
         if std::mem::take(&mut self.catalogs.may_hurry) {
             (self.catalogs.packed, self.catalogs.packed_bytes) = (0, 0);
-            if commits.log.format().allows(Feature::Catalogs)
-                && (commits.idle().packed() >= settings.catalog_topics_min
-                    || commits.idle().state_bytes() > self.catalogs.enough_bytes
-                    || !commits.idle().large().is_empty())
+            if commits.idle().packed() >= settings.catalog_topics_min
+                || commits.idle().state_bytes() > self.catalogs.enough_bytes
+                || !commits.idle().large().is_empty()
             {
                 self.catalogs.sort_through = survey.newest_packed.min(commits.log.committed());
             }
@@ -129,7 +128,6 @@ impl SortedTableJobScheduler {
                 .any(|it| it.is_sparse() || commits.idle().is_flawed(it.id));
         if is_due
             && self.merge.is_free()
-            && commits.log.format().allows(Feature::Catalogs)
             && commits.refusal().is_none()
             && cx.settings.segment_cleaning_bytes_per_second > 0
         {

@@ -63,11 +63,7 @@ fn percent(space: DiskSpaceState) -> u64 {
 /// Returns the topics whose delayed entries a new sorted table indexes by delivery time. Returns
 /// `None` on a full disk, which has no space for that index.
 fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
-    commits
-        .log
-        .scheduled()
-        .filter(|_| !commits.is_disk_space_low())
-        .cloned()
+    (!commits.is_disk_space_low()).then(|| commits.log.scheduled().clone())
 }
 
 /// Returns the bytes of entries that the next job may buffer while it sorts the log into a table.

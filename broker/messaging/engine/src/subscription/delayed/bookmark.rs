@@ -6,7 +6,7 @@
 //! acknowledgments that the bookmark relies on.
 
 use vela_log::attributes::{Bookmark, SubscriptionAttribute};
-use vela_log::{Feature, Position, TopicState};
+use vela_log::{Position, TopicState};
 
 use super::super::Subscription;
 use super::super::entries::Queue;
@@ -105,10 +105,7 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     let Some(new) = of(sub, queue, state).filter(is_better) else {
         return;
     };
-    // A broker that supports only older storage formats would not delete the stored resume point
-    // for delayed delivery on a seek.
     if let Some(cursor) = sub.cursor
-        && commits.log.format().allows(Feature::Schedules)
         && commits.refusal().is_none()
     {
         let stored = SubscriptionAttribute::Bookmark(Some(new.clone()));

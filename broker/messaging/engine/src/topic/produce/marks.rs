@@ -6,7 +6,6 @@
 //! entry. Unlike deduplication state, a mark is kept regardless of policies, for the lifetime of
 //! the topic.
 
-use vela_base::format::Feature;
 use vela_codec::replication::{is_same_topic, opened_ms};
 use vela_log::attributes::ProducerAttribute::{IsRefilled, Runs};
 use vela_log::attributes::SourceRun;
@@ -137,11 +136,6 @@ pub(super) fn register(
     cx: &mut TopicContext<'_>,
     replicator: &str,
 ) -> Result<Option<DedupProducerId>, TopicAttachError> {
-    let format = cx.engine.format.unwrap_or_default();
-    if let Err(too_old) = format.require(Feature::Replication) {
-        let text = format!("Replication from Vela {too_old}");
-        return Err((ServerError::ServiceNotReady, text));
-    }
     let own: &str = &cx.engine.settings.cluster_name;
     if ReplicatorDedupMode::source(replicator) == Some(own) {
         let text = format!(

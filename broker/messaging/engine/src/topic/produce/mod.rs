@@ -429,7 +429,7 @@ impl Topic {
         let own = sequence.filter(|_| open.replicator.is_none());
         let opened = ProducerConsumerEvent::ProducerOpened {
             request_id: open.request_id,
-            name: replicator::answered_name(self, cx, (&name, &open), sequence),
+            name: replicator::answered_name(self, (&name, &open), sequence),
             last_sequence_id: own
                 .map(|id| dedup::last_sequence_id(self, id, &open))
                 .or(open.has_stamps().then_some(STAMPS_ACCEPTED))

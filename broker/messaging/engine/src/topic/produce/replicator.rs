@@ -32,7 +32,6 @@ use crate::message::{
 };
 use crate::topic::footprint::MemoryUsageByKind;
 use crate::topic::ledgers::NOT_INDEXED;
-use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
 use vela_base::invariant::broken;
 use vela_log::{DedupProducerId, LogRecord, Position};
@@ -75,12 +74,10 @@ fn is_marker(send: &SendReceiptContext, entry: &Entry<'_>) -> bool {
 /// field also carries this topic's replication state.
 pub(super) fn answered_name(
     topic: &Topic,
-    cx: &TopicContext<'_>,
     (name, open): (&str, &OpenProducer),
     mark: Option<DedupProducerId>,
 ) -> String {
-    let is_wanted = open.offers(GREETING_WANTED) && target::is_allowed(cx.engine);
-    let Some(mark) = mark.filter(|_| is_wanted) else {
+    let Some(mark) = mark.filter(|_| open.offers(GREETING_WANTED)) else {
         return name.to_owned();
     };
     let last = marks::end(&topic.state, mark).map(|it| it.0);

@@ -37,7 +37,7 @@ pub(super) fn end_period(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
 ) -> bool {
-    let is_on = export::is_on(topic, cx);
+    let is_on = export::is_on(topic);
     let is_replicated = |key| this.members.get(&key).is_some_and(|it| it.replicated);
     this.outbox.make_due(|key| is_on && is_replicated(key));
     this.is_stalled = false;
@@ -178,7 +178,7 @@ pub(crate) fn has_unsent(topic: &Topic) -> bool {
     topic.replicated_subscriptions.as_ref().is_some_and(|this| {
         this.outbox.after().is_some()
             || this.stored.inbox.is_some()
-            || (export::has_receivers(topic) && this.cursors(topic).any(|it| it.1.lacks_acks))
+            || (export::is_on(topic) && this.cursors(topic).any(|it| it.1.lacks_acks))
     })
 }
 

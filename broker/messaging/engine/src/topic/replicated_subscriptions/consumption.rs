@@ -28,7 +28,7 @@ impl CursorAckSnapshot {
         is_cumulative: bool,
     ) -> Option<Self> {
         let member = topic.replicated_subscriptions.as_ref()?.members.get(&key)?;
-        if !member.replicated || !export::is_on(topic, cx) {
+        if !member.replicated || !export::is_on(topic) {
             return None;
         }
         super::unconsumed::begin(topic, cx);

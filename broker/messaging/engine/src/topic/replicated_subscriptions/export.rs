@@ -143,12 +143,7 @@ impl ReplicatedAckSendQueue {
 /// Returns whether acknowledgments are replicated by the entries' origins (their positions in the
 /// cluster where they were published). A target of unknown type is assumed to be a Vela cluster
 /// that supports this.
-pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
-    target::is_allowed(cx.engine) && has_receivers(topic)
-}
-
-/// Returns whether the topic can send acknowledgment markers to a cluster that may accept them.
-pub(super) fn has_receivers(topic: &Topic) -> bool {
+pub(super) fn is_on(topic: &Topic) -> bool {
     sends_markers(topic) && target::take_acks(topic).any(|it| it != Some(false))
 }
 
@@ -183,7 +178,7 @@ pub(super) fn write(
         positions: Vec::new(),
         asked_ms: None,
         acks: Some(acks),
-        generation: super::generations::of(this, cx, key),
+        generation: super::generations::of(this, key),
         published_ms: cx.now.wall_ms,
     };
     super::import::expect(this, topic, cx, at);

@@ -131,13 +131,6 @@ pub(super) fn is_outdated(member: &ReplicatedSubState, generation: Option<u64>) 
 
 /// Returns the generation (the number that tells subscriptions of the same name apart) to put in a
 /// subscription's updates to other clusters.
-pub(super) fn of(
-    this: &ReplicatedSubsController,
-    cx: &TopicContext<'_>,
-    key: SubscriptionKey,
-) -> Option<u64> {
-    let member = this.members.get(&key);
-    member
-        .filter(|_| crate::topic::replication::target::is_allowed(cx.engine))
-        .map(|it| it.generation)
+pub(super) fn of(this: &ReplicatedSubsController, key: SubscriptionKey) -> Option<u64> {
+    this.members.get(&key).map(|it| it.generation)
 }

@@ -128,7 +128,7 @@ impl ReplicatedAckApplyProgress {
         {
             acks = ReplicatedAcks::new(ReplicatedAckKind::Repeated);
         }
-        if acks.asks && export::is_on(topic, cx) {
+        if acks.asks && export::is_on(topic) {
             export::share(this, topic, cx, key, false);
         }
         acks.remove_inferred();
@@ -254,7 +254,7 @@ impl ReplicatedAckApplyProgress {
         );
         let is_needed = !acks.sources.is_empty()
             && replication::targets(topic).count() > 1
-            && export::is_on(topic, cx);
+            && export::is_on(topic);
         !is_needed || export::write(this, topic, cx, self.key, acks).is_some()
     }
 }

@@ -75,8 +75,8 @@ pub(super) fn send_updates(
             subscription: topic.subs[key].name.clone(),
             positions: snapshot.map(|it| it.positions.clone()).unwrap_or_default(),
             asked_ms: snapshot.map(|it| it.asked_ms),
-            acks: super::export::is_on(topic, cx).then(Default::default),
-            generation: super::generations::of(this, cx, key),
+            acks: super::export::is_on(topic).then(Default::default),
+            generation: super::generations::of(this, key),
             published_ms: cx.now.wall_ms,
         };
         this.write(topic, cx, at, ReplicatedSubMarker::Update(update));

@@ -142,7 +142,7 @@ pub(super) fn receive(
     producer: ProducerKey,
     data: &[u8],
 ) -> bool {
-    let Some(mut marker) = ReplicatedSubMarker::parse(data) else {
+    let Some(marker) = ReplicatedSubMarker::parse(data) else {
         return false;
     };
     let source = ReplicatorDedupMode::source(&topic.producers[producer].name)
@@ -151,13 +151,7 @@ pub(super) fn receive(
     if !cx.engine.settings.enable_replicated_subscriptions {
         return true;
     }
-    let mut has_acks = false;
-    if let ReplicatedSubMarker::Update(update) = &mut marker {
-        update
-            .acks
-            .take_if(|_| !replication::target::is_allowed(cx.engine));
-        has_acks = update.acks.is_some() && update.positions.is_empty();
-    }
+    let has_acks = matches!(&marker, ReplicatedSubMarker::Update(it) if it.acks.is_some() && it.positions.is_empty());
     // Ignore markers from a cluster that this topic does not replicate to, because no response
     // would reach it.
     if !replication::targets(topic).any(|it| it == source) {
@@ -291,7 +285,7 @@ pub(super) fn set_replicated(
                 member.is_shared &= on;
                 member.copied_from.take_if(|_| has_consumers);
             });
-            if is_new && export::is_on(topic, cx) {
+            if is_new && export::is_on(topic) {
                 export::share(this, topic, cx, key, true);
                 follow::resume(this, topic, cx);
             }

@@ -10,7 +10,6 @@ use super::controller::ReplicatedSubState;
 use super::store;
 use crate::base::keys::SubscriptionKey;
 use crate::subscription::roles;
-use crate::topic::replication::target::is_allowed;
 use crate::topic::{Topic, TopicContext};
 
 /// Starts tracking cursor moves if possible, and returns whether they are tracked. Tracking starts
@@ -20,7 +19,7 @@ pub(crate) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
     if topic.state.attributes.topic().discarded.is_some() {
         return true;
     }
-    if topic.replicators.is_empty() || !is_allowed(cx.engine) {
+    if topic.replicators.is_empty() {
         return false;
     }
     let has_led = |cursor| {

@@ -1,12 +1,10 @@
 //! Compares a topic's state with that of its replication targets. Each replicator stores its
 //! knowledge of its target in an attribute.
 
-use vela_base::format::Feature;
 use vela_log::attributes::SubscriptionAttribute::Target;
 use vela_log::{Position, TopicState};
 
 use super::{documents, find, listed};
-use crate::EngineContext;
 use crate::admin::diagnosis::{ReplicatorWaitReason, WaitDiagnosis, WaitReason, WaitSeverity};
 use crate::admin::replication::ReplicationTargetTopicState;
 use crate::admin::{AdminResponder, AdminResponse};
@@ -21,12 +19,6 @@ use crate::topic::{Topic, TopicContext};
 /// Maximum delay before the position confirmed by a busy target cluster is persisted, in
 /// milliseconds.
 const STORE_MS: u64 = 1000;
-
-/// Whether the storage format version is new enough for geo-replicated clusters to compare their
-/// topics' state.
-pub(crate) fn is_allowed(cx: &EngineContext) -> bool {
-    cx.format.unwrap_or_default().allows(Feature::RegionState)
-}
 
 pub(crate) fn load(sub: &mut Subscription, state: &TopicState) {
     if let (Some(replicator), Some(cursor)) = (&mut sub.replicator, sub.cursor)
@@ -45,10 +37,7 @@ fn change<T>(
     change: impl FnOnce(&mut ReplicationTargetState) -> T,
 ) -> Option<T> {
     let sub = &mut topic.subs[key];
-    let (cursor, target) = (
-        sub.cursor.filter(|_| is_allowed(cx.engine))?,
-        &mut sub.replicator.as_mut()?.target,
-    );
+    let (cursor, target) = (sub.cursor?, &mut sub.replicator.as_mut()?.target);
     let outcome = change(target);
     target.unstored_since = None;
     let stored = Target(Some(documents::write(target)?));

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vela_limiter::Kind;
+use vela_log::CursorId;
 use vela_log::transactions::{TxnDecision, TxnId, TxnParticipantState, TxnStateChange};
-use vela_log::{CursorId, Feature};
 use vela_proto::ServerError;
 
 use super::{ask, change, live, payer, recharge, report, revocation, shares, stored};
@@ -28,8 +28,7 @@ use crate::topic::{Topic, TopicContext};
 /// Maximum number of transactions that may be open on a topic. Like the next limit, it has an
 /// additional [reserve](allows_role) for roles that use little.
 const OPEN_MAX: usize = 10_000;
-/// Maximum number of entry ranges in open transactions per topic. The ranges of aborted
-/// transactions count too in older storage formats, whose shard checkpoints list them individually.
+/// Maximum number of entry ranges in open transactions per topic.
 const RANGES_MAX: usize = 1_048_576;
 /// Interval between checks of the open transactions, in milliseconds. The coordinator is asked
 /// about a transaction that is open in two consecutive checks.
@@ -86,16 +85,10 @@ pub(super) fn admit_range(
     cx: &TopicContext<'_>,
     txn: TxnId,
 ) -> Result<(), StaticServerError> {
-    let has_room =
-        |part: &TxnParticipantState| match cx.commits.log.format().allows(Feature::Bitmaps) {
-            false => part.ranges() < RANGES_MAX,
-            true => allows_role(
-                RANGES_MAX,
-                part.open_ranges(),
-                part.usage_of_owner(txn).ranges,
-                1,
-            ),
-        };
+    let has_room = |part: &TxnParticipantState| {
+        let own = part.usage_of_owner(txn).ranges;
+        allows_role(RANGES_MAX, part.open_ranges(), own, 1)
+    };
     if !part(topic).is_none_or(has_room) {
         return Err(TOO_MANY_RANGES);
     }
