@@ -234,6 +234,8 @@ pub(super) fn find_cluster(
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
+
     use vela_schema::{Schema, SchemaType, SchemaVersions, Strategy};
 
     use super::*;
