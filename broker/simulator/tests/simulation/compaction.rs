@@ -472,6 +472,23 @@ fn chunked_messages_with_the_same_uuid_are_compacted_separately() {
 }
 
 #[test]
+fn a_small_value_replaces_a_chunked_one_whose_uuid_is_used_again() {
+    let mut table = Table::of("");
+    for key in ["k", "other"] {
+        for index in 0..2 {
+            let metadata = MessageMetadata {
+                partition_key: Some(key.into()),
+                ..crate::jobs::chunk("me-0", index, 2)
+            };
+            table.send(metadata, format!("{key}.{index}").as_bytes());
+        }
+        table.publish(if key == "k" { "k=1" } else { "z=1" });
+    }
+    table.compact();
+    assert_eq!(table.view(), ["k=1", "other.0", "other.1", "z=1"]);
+}
+
+#[test]
 fn a_batch_that_cannot_be_opened_stays_and_so_do_deletions_behind_it() {
     let mut table = Table::of("a=1 a=");
     let metadata = MessageMetadata {

@@ -51,7 +51,7 @@ pub(super) struct CompactionFilter {
     /// For each chunked message's uuid, the position of the latest first chunk, and the number of
     /// chunks seen in order from there.
     begun: LatestMessageByKeyIndex,
-    /// For each key, the first chunk of its latest chunked message.
+    /// For each key that has had a chunked message, the first entry of its latest message.
     starts: LatestMessageByKeyIndex,
     retain_keyless: bool,
     /// Maximum uncompressed size of a batch, in bytes.
@@ -122,10 +122,8 @@ impl CompactionFilter {
                 if let Some(key) = metadata.partition_key
                     && self.chunk_in_order(&metadata).is_some()
                 {
-                    self.keys.set(key, (entry.position, 0));
-                    if let Some(first) = uuid.and_then(|it| self.begun.get(&it)) {
-                        self.starts.set(key, (first.0, 0));
-                    }
+                    let first = uuid.and_then(|it| self.begun.get(&it));
+                    self.set_latest(key, (entry.position, 0), first.map(|it| it.0));
                 }
                 if let Some(uuid) = uuid {
                     self.chunked.set(&uuid, (entry.position, 0));
@@ -134,10 +132,18 @@ impl CompactionFilter {
             CompactionEntryKind::Batch(payload, count) => {
                 for (index, message) in BatchReader::new(&payload, count).flatten().enumerate() {
                     if let Some(key) = key_of(&message) {
-                        self.keys.set(key, (entry.position, index));
+                        self.set_latest(key, (entry.position, index), None);
                     }
                 }
             }
+        }
+    }
+
+    /// Records a key's latest message, which begins at `first_chunk` if it is chunked.
+    fn set_latest(&mut self, key: &[u8], id: MessageId, first_chunk: Option<Position>) {
+        self.keys.set(key, id);
+        if first_chunk.is_some() || self.starts.get(key).is_some() {
+            self.starts.set(key, (first_chunk.unwrap_or(id.0), 0));
         }
     }
 
@@ -213,7 +219,7 @@ impl CompactionFilter {
     }
 
     /// Returns whether the chunk at `at` belongs to an earlier use of its uuid, whose end is not
-    /// known, and a later chunked message has the same key.
+    /// known, and a later message has the same key.
     fn is_replaced(&self, uuid: &[u8], key: Option<&[u8]>, at: Position) -> bool {
         let starts = [self.begun.get(uuid), key.and_then(|it| self.starts.get(it))];
         starts.iter().all(|start| start.is_some_and(|it| it.0 > at))
