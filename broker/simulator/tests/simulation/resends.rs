@@ -271,6 +271,22 @@ fn a_restart_is_noticed_whichever_ids_a_partition_gets() {
     }
 }
 
+/// The broker expects late messages from a producer of chunks, and would let one fill the gap.
+#[test]
+fn a_restart_may_begin_with_an_id_that_a_producer_of_chunks_has_skipped() {
+    let (mut world, topic) = world(true, Format::NEWEST);
+    let mut client = connect(&mut world, &topic, "p");
+    (0..2).for_each(|index| crate::jobs::send_chunk(&mut world, &client, index, 2));
+    receipts(&mut world, &mut client);
+    for (process, ids) in [("a", [2, 4, 6]), ("b", [1, 2, 4])] {
+        for id in ids {
+            assert_eq!(publish(&mut world, &mut client, id, &[process]), [true]);
+        }
+        client.close_producer(&mut world, 1);
+        client = connect(&mut world, &topic, "p");
+    }
+}
+
 #[test]
 fn a_cpp_producer_may_reconnect_twice_before_its_first_receipt() {
     let (mut world, topic) = world(true, Format::NEWEST);

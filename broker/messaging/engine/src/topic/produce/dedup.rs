@@ -129,7 +129,8 @@ pub(super) fn judge_own(
     let judged = judge_by_ids(topic, cx, (key, id), publish);
     let (data, limit) = (publish.frame.rest(), cx.engine.settings.max_message_size);
     let falls_back = restarts::follow(&mut topic.producers[key], publish);
-    if matches!(judged.0, DedupDecision::Plain | DedupDecision::New(..))
+    let is_new = matches!(judged.0, DedupDecision::Plain | DedupDecision::New(..));
+    if (is_new && !restarts::may_fill_gap(topic, (key, id), publish))
         || !restarts::is_restart(topic, (key, id), data, falls_back, limit)
     {
         return Ok(judged);

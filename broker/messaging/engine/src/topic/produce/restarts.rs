@@ -25,7 +25,7 @@ use crate::commit::CommitLog;
 use crate::message::{PublishRequest, StaticServerError};
 use crate::topic::Topic;
 
-/// The bytes of a chunked message that its digest covers. The size of a whole chunk depends on its
+/// The bytes of a chunked message that its digest covers, besides its size. The size of a whole chunk depends on its
 /// metadata, which differs in a replay.
 const CHUNK_BYTES: usize = 1024;
 
@@ -71,7 +71,9 @@ fn digests(data: &[u8], max_message_size: u32) -> Option<Vec<MessageDigest>> {
     };
     if let Some(chunk) = Chunk::of(&metadata) {
         let start = entry.payload.get(..CHUNK_BYTES).unwrap_or(entry.payload);
-        return chunk.is_first().then(|| vec![digest(None, start)]);
+        let mut digest = digest(None, start);
+        digest.checksum ^= metadata.total_chunk_msg_size.unwrap_or(0).cast_unsigned();
+        return chunk.is_first().then(|| vec![digest]);
     }
     let payload = entry.unpack(overlap::unpack_limit(&entry, max_message_size as usize));
     Some(match (payload, metadata.num_messages_in_batch) {
@@ -141,6 +143,24 @@ fn known_below(lowest: &[MessageDigest]) -> i64 {
     last.map_or(i64::MAX, |it| it.sequence_id)
 }
 
+/// Returns whether a connection's first new message has a skipped id, as a restart's can.
+#[inline]
+pub(super) fn may_fill_gap(
+    topic: &Topic,
+    (key, id): (ProducerKey, DedupProducerId),
+    publish: &PublishRequest,
+) -> bool {
+    is_fresh(&topic.producers[key])
+        && publish.send.sequence_id.cast_signed() <= heritage::highest(topic, id)
+}
+
+/// Returns whether a producer may have begun its ids again with this connection, which has stored
+/// nothing yet.
+#[inline]
+fn is_fresh(producer: &Producer) -> bool {
+    producer.ids.watched.is_none() && producer.open.may_restart_ids
+}
+
 /// Returns whether an entry with known sequence ids begins with a new message.
 pub(super) fn is_restart(
     topic: &Topic,
@@ -154,8 +174,7 @@ pub(super) fn is_restart(
         return false;
     };
     let is_young = heritage::highest(topic, id).saturating_sub(lowest.sequence_id) < YOUNG_IDS;
-    let producer = &topic.producers[key];
-    let is_fresh = producer.open.may_restart_ids && producer.ids.watched.is_none();
+    let is_fresh = is_fresh(&topic.producers[key]);
     let early = attributes.lowest_messages.as_deref().filter(|_| is_fresh);
     let new = digests(data, max_message_size).and_then(|all| all.first().copied());
     let new = new.filter(|it| ![lowest, latest].contains(it));
