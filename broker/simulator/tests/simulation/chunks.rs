@@ -224,6 +224,29 @@ fn a_cumulative_acknowledgment_takes_an_abandoned_message() {
 }
 
 #[test]
+fn a_message_is_spared_while_its_last_chunk_waits_for_permits_or_a_reconnect() {
+    for reconnects in [false, true] {
+        let (mut world, topic, mut client) = filled(&[]);
+        let world = &mut world;
+        world.configure(|it| it.keep_alive_interval_seconds = 0);
+        let whole = MessageMetadata::default;
+        for metadata in [chunk("u", 0, 2), whole(), whole(), chunk("u", 1, 2)] {
+            client.send_metadata(world, metadata, b"part");
+            client.receipt(world);
+        }
+        client.subscribe(world, &topic, "s", false, 7);
+        let got = client.receive(world, 7, 2);
+        world.advance(61_000);
+        if reconnects {
+            client.close_consumer(world, 7);
+            client.subscribe(world, &topic, "s", false, 7);
+        }
+        client.ack(world, 7, vec![got[1].id()], true);
+        assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 3);
+    }
+}
+
+#[test]
 fn a_parked_chunk_follows_its_redelivered_message() {
     let (mut world, topic, mut client) = filled(&[]);
     client.consume(&mut world, &topic, "s", true, 7, 2);

@@ -237,8 +237,7 @@ impl Subscription {
         now: Now,
         singly: &mut Vec<AckedId>,
     ) -> Option<StaticServerError> {
-        let Some(spared) = cumulative::spare_chunks(self, log.state, (id, named), now, singly)
-        else {
+        let Some(spared) = cumulative::spare_chunks(self, log, (id, named), now, singly) else {
             return self.mark_through(log, id.position, &id.ack_set);
         };
         self.move_cursor(log, log.state.ledgers.prev(spared));

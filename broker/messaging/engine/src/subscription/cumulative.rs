@@ -8,9 +8,10 @@ use vela_log::transactions::TxnId;
 use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
-use super::Subscription;
 use super::ack::whole_entry;
 use super::reservations::takes_any;
+use super::{Subscription, TopicLogView};
+use crate::base::chunk::ABANDONED_MS;
 use crate::base::keys::ConsumerKey;
 use crate::base::time::Now;
 use crate::message::{AckedId, StaticServerError};
@@ -18,6 +19,8 @@ use crate::message::{AckedId, StaticServerError};
 /// Maximum number of entries that a cumulative acknowledgment acknowledges individually, because
 /// they follow a chunk that it spares. The others wait for the next one.
 const SINGLY_MAX: usize = 8192;
+/// Maximum number of entries after its latest chunk among which the rest of an old message is expected.
+const SEARCHED_MAX: u64 = 50_000;
 
 const PASSES_UNCOMMITTED: StaticServerError = (
     ServerError::TransactionConflict,
@@ -100,13 +103,20 @@ pub(super) fn admit(
 #[inline]
 pub(super) fn spare_chunks(
     sub: &Subscription,
-    state: &TopicState,
+    log: &TopicLogView<'_>,
     (id, named): (&AckedId, Position),
     now: Now,
     singly: &mut Vec<AckedId>,
 ) -> Option<Position> {
-    let (chunks, acks) = (sub.entries.chunks()?, sub.acks(state));
-    let is_spared = |at: &Position| !acks.is_acked(*at) && chunks.ends_after(*at, named, now.ms);
+    let (chunks, state) = (sub.entries.chunks()?, &*log.state);
+    let may_follow = |latest, sent_ms| {
+        now.ms < sent_ms + ABANDONED_MS
+            || (sub.read < log.confirmed
+                && state.ledgers.entries_between(latest, sub.read.max(latest)) < SEARCHED_MAX)
+    };
+    let acks = sub.acks(state);
+    let is_spared =
+        |at: &Position| !acks.is_acked(*at) && chunks.ends_after(*at, named, may_follow);
     let first = chunks.through(id.position).find(is_spared)?;
     let next = |at: &Position| acks.next_unacked(&state.ledgers, *at);
     let between = std::iter::successors(next(&first), next).take_while(|at| *at < id.position);

@@ -299,7 +299,9 @@ impl Subscription {
     pub(crate) fn rewind(&mut self, mark_delete: Position) {
         self.read = self.view_position.unwrap_or(mark_delete);
         let leftovers = &mut self.memory.leftovers;
-        self.entries.rewind(leftovers);
+        // A selector must know which chunks the present consumer has received.
+        let keeps_chunks = !self.dispatcher.tracks_pending() && self.selection.is_none();
+        self.entries.rewind(keeps_chunks, leftovers);
         self.dispatcher.end_pass();
         self.selection
             .iter_mut()

@@ -14,7 +14,7 @@ use vela_log::transactions::{
 use vela_log::{self as log, CursorId, Position, TopicState};
 use vela_proto::ServerError;
 
-use super::ack::{MAX_WORDS, WIDE_SET};
+use super::ack::{MAX_WORDS, WIDE_SET, whole_entry};
 use super::entries::{EntryState, Released};
 use super::memory::{LowMemoryAckAdmissionPolicy, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
@@ -161,9 +161,14 @@ pub(crate) fn reserve(
             _ => Ok(()),
         };
     }
-    check_room(sub, cx, log, ack)?;
+    let others = sub.other_chunks(ack.ids.iter().map(|it| it.0.position));
+    let is_free =
+        |at: &Position| !is_gone(sub, log, *at) && sub.unreserved(log.state, *at).is_none();
+    let others = Vec::from_iter(others.filter(is_free).map(|at| (whole_entry(at), 0)));
+    let ids = ack.ids.iter().chain(&others);
+    check_room(sub, cx, log, txn, ids.clone().map(|it| &it.0))?;
     let mut wanted = BTreeMap::<Position, PendingTxnAck>::new();
-    for (id, claimed_size) in &ack.ids {
+    for (id, claimed_size) in ids {
         let earlier = wanted.get(&id.position);
         let reservation = check(sub, log, (txn, cursor), id, *claimed_size, earlier)?;
         wanted.insert(id.position, reservation);
@@ -187,27 +192,21 @@ pub(crate) fn reserve(
     Ok(())
 }
 
-fn check_room(
+fn check_room<'a>(
     sub: &Subscription,
     cx: &EngineContext,
     log: &TopicLogView<'_>,
-    ack: &TransactionalAck,
+    txn: TxnId,
+    mut ids: impl Iterator<Item = &'a AckedId> + Clone,
 ) -> Result<(), StaticServerError> {
     let part = log.state.transactions.as_ref().map(|it| &it.participant);
     let (all, own) = part.map_or((0, 0), |it| {
-        (
-            it.reserved_weight(),
-            it.usage_of_owner(ack.txn).reserved_weight,
-        )
+        (it.reserved_weight(), it.usage_of_owner(txn).reserved_weight)
     });
-    let weights = ack
-        .ids
-        .iter()
-        .map(|(id, _)| PendingTxnAck::weight(&id.ack_set));
+    let weights = ids.clone().map(|id| PendingTxnAck::weight(&id.ack_set));
     if !allows_role(RESERVED_MAX, all, own, weights.sum()) {
         return Err(TOO_MANY);
     }
-    let mut ids = ack.ids.iter().map(|(id, _)| id);
     let shortage = LowMemoryAckAdmissionPolicy::of(sub, log.state, &cx.account, ids.clone());
     if shortage.is_some_and(|it| !ids.all(|id| it.takes(id))) {
         return Err(NO_ROOM);
@@ -371,12 +370,11 @@ pub(crate) fn commit(
     now: Now,
 ) -> Vec<Position> {
     let before = sub.mark_delete(log.state);
-    let mut ids = Vec::from_iter(held.entries.iter().map(|(position, it)| log::AckedId {
+    let ids = Vec::from_iter(held.entries.iter().map(|(position, it)| log::AckedId {
         position: *position,
         ack_set: it.ack_set.as_slice().into(),
         batch_size: Some(it.batch_size).filter(|size| *size > 0),
     }));
-    ids.extend(sub.other_chunks(held.positions()).map(log::AckedId::whole));
     for id in &ids {
         let outcome = sub.apply(log, id);
         sub.release_acked(log, id.position, outcome, &mut Released::default());

@@ -8,7 +8,11 @@ use vela_simulator::client::{ScriptedClient, transactions as txn};
 use super::{TIMEOUT_MS, config};
 use crate::jobs::chunk;
 
-fn call(world: &mut World, client: &ScriptedClient, command: &BaseCommand) -> BaseCommand {
+pub(super) fn call(
+    world: &mut World,
+    client: &ScriptedClient,
+    command: &BaseCommand,
+) -> BaseCommand {
     client.say(world, command);
     world.pass(100, 100);
     world.take(client.peer).pop().unwrap().command
@@ -31,6 +35,10 @@ fn an_abort_returns_all_chunks_and_a_commit_acknowledges_them() {
             call(world, &coordinator, &txn::add_subscription(id, &topic, "s"));
             let answer = call(world, &client, &txn::ack(id, 1, got[2].id()));
             assert_eq!(txn::error(&answer), None);
+            // The next consumer must not get the other chunks, which it would discard.
+            client.close_consumer(world, 1);
+            client.join(world, &topic, kind, 1, "c");
+            assert!(client.receive(world, 1, 100).is_empty(), "{kind:?}");
             let answer = call(world, &coordinator, &txn::end(id, commit));
             assert_eq!(txn::error(&answer), None);
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use vela_log::Position;
 
-use crate::base::chunk::{ABANDONED_MS, Chunk};
+use crate::base::chunk::Chunk;
 use crate::base::keys::ConsumerKey;
 use crate::subscription::memory::POSITION_BYTES;
 
@@ -156,6 +156,10 @@ impl SentChunks {
         self.bound.retain(|it| it.consumer != consumer);
     }
 
+    pub(super) fn clear_bindings(&mut self) {
+        self.bound = VecDeque::new();
+    }
+
     /// Returns the identity of a sent chunk's message.
     pub(crate) fn message_of(&self, at: Position) -> Option<Position> {
         Some(self.chunks.get(&at)?.message)
@@ -194,12 +198,18 @@ impl SentChunks {
     }
 
     /// Returns whether `at` is a chunk of a message that the application receives after the entry
-    /// `named`.
-    pub(crate) fn ends_after(&self, at: Position, named: Position, now_ms: u64) -> bool {
+    /// `named`. `may_follow` says whether the topic can have further chunks after one that was
+    /// sent at a given time.
+    pub(crate) fn ends_after(
+        &self,
+        at: Position,
+        named: Position,
+        may_follow: impl Fn(Position, u64) -> bool,
+    ) -> bool {
         self.latest(at).is_some_and(|(latest, sent)| {
             let is_later = match sent.is_last {
                 true => latest > named,
-                false => now_ms < sent.sent_ms + ABANDONED_MS,
+                false => may_follow(latest, sent.sent_ms),
             };
             is_later && self.message_of(named) != Some(sent.message)
         })

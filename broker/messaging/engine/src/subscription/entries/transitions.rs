@@ -385,18 +385,24 @@ impl EntryTable {
         }
     }
 
-    /// Any state → unread. Masks stay, because acknowledgments of earlier deliveries may follow.
-    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDropQueue) {
+    /// Any state → unread. Masks stay, because acknowledgments of earlier deliveries may follow. So
+    /// do the chunks with `keeps_chunks`, which requires that none is held or parked.
+    pub(crate) fn rewind(&mut self, keeps_chunks: bool, leftovers: &mut DeferredDropQueue) {
         self.held.clear();
         leftovers.take(&mut self.returned);
         self.delayed.clear(leftovers);
         self.keys.iter_mut().for_each(|it| it.rewind(leftovers));
-        self.forget_chunks(leftovers);
+        if !keeps_chunks {
+            self.forget_chunks(leftovers);
+        }
         if let Some(extension) = &mut self.extension {
+            extension.chunks.clear_bindings();
             extension.unselected.clear(leftovers);
             extension.excerpts.clear(leftovers);
         }
-        (self.extension).take_if(|it| it.masked.is_empty() && !it.unselected.has_groups());
+        (self.extension).take_if(|it| {
+            it.masked.is_empty() && it.chunks.is_empty() && !it.unselected.has_groups()
+        });
     }
 
     /// Drops what is known about the chunks that were sent. No chunk may be held or parked.
