@@ -326,3 +326,30 @@ fn waiting_messages_leave_memory_before_a_refusal_and_still_come() {
     world.pass(610_000, 5000);
     assert_eq!(client.messages(&mut world).len(), 20 * 100);
 }
+
+#[test]
+fn a_bookmark_keeps_a_due_message_before_a_later_one_of_its_key() {
+    let (mut world, topic, mut client) = subscribed(SubType::KeyShared, 100);
+    for number in 0..2000 {
+        send(&mut client, &mut world, number, 86_400_000, "other");
+    }
+    send(&mut client, &mut world, 2000, 3000, "key");
+    world.pass(5000, 500);
+    let mut first = client.messages(&mut world);
+    send(&mut client, &mut world, 2001, 0, "key");
+    first.extend(client.messages(&mut world));
+    assert_eq!(first.len(), 2);
+    client.close_consumer(&mut world, 7);
+    world.restart();
+    let mut client = ScriptedClient::connect(&mut world, 0);
+    join(&mut client, &mut world, &topic, 7, SubType::KeyShared);
+    client.flow(&mut world, 7, 100);
+    world.pass(5000, 500);
+    let again = client.messages(&mut world);
+    assert!(
+        again
+            .iter()
+            .map(|it| it.id())
+            .eq(first.iter().map(|it| it.id()))
+    );
+}

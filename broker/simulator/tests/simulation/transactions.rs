@@ -3,6 +3,7 @@
 mod chunks;
 mod copies;
 mod cumulative;
+mod keys;
 mod memory;
 mod roles;
 mod runs;

@@ -32,11 +32,17 @@ fn of(sub: &Subscription, queue: &DelayedEntryQueue, state: &TopicState) -> Opti
     let from = queue
         .least_key(|at| acks.is_acked(at))
         .filter(|key| key.0 > 0)?;
+    // Sent entries are found again by their time, but later than the listed ones of their key.
+    let in_flight = || {
+        sub.entries.held().entries_from(Position::EARLIEST)
+            + sub.entries.queued_from(Position::EARLIEST)
+    };
+    let lists_sent = sub.entries.keys().is_some() && in_flight() <= OPEN_MAX;
     let mut open = Vec::new();
     let mut list = |rising: &mut dyn Iterator<Item = Position>| {
         let read = rising.take_while(|at| *at <= sub.read);
         open.extend(
-            read.filter(|at| !queue.sent.entries().contains_key(at))
+            read.filter(|at| lists_sent || !queue.sent.entries().contains_key(at))
                 .take(OPEN_MAX + 1),
         );
     };

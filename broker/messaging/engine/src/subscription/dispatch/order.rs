@@ -16,7 +16,10 @@ impl DispatchContext<'_, '_> {
         if SELECTS {
             self.overtakes = false;
         }
-        if let Some(position) = self.aside() {
+        // A returned entry must first join the line of its key, which is unknown until it is read.
+        if let Some(position) = self.aside()
+            && (self.sub.entries.keys().is_none() || self.returned().is_none())
+        {
             return Some((position, DispatchedEntrySource::Aside));
         }
         let unblocks = !self.sub.blocked && !self.sub.stopped && self.sub.entries.may_read_new();
@@ -73,14 +76,11 @@ impl DispatchContext<'_, '_> {
         {
             return Some((queued, DispatchedEntrySource::Queued));
         }
-        while let Some(position) = self.sub.entries.first_returned() {
-            if due.is_some_and(|due| due < position) {
-                break;
-            }
-            if !self.sub.acks(self.log.state).is_acked(position) {
-                return Some((position, DispatchedEntrySource::Replay));
-            }
-            self.sub.entries.dequeue(position);
+        if let Some(position) = self
+            .returned()
+            .filter(|it| due.is_none_or(|due| *it <= due))
+        {
+            return Some((position, DispatchedEntrySource::Replay));
         }
         if let Some(due) = due {
             return Some((due, DispatchedEntrySource::Due));
@@ -137,6 +137,17 @@ impl DispatchContext<'_, '_> {
             Err(why) => return self.wait(why),
         };
         Some((position, DispatchedEntrySource::Compacted))
+    }
+
+    #[inline(always)]
+    fn returned(&mut self) -> Option<Position> {
+        loop {
+            let position = self.sub.entries.first_returned()?;
+            if !self.sub.acks(self.log.state).is_acked(position) {
+                return Some(position);
+            }
+            self.sub.entries.dequeue(position);
+        }
     }
 
     #[inline(always)]
