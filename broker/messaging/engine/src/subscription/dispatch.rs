@@ -243,15 +243,7 @@ impl DispatchContext<'_, '_> {
                 }
                 DispatchDecision::Send(consumer) => {
                     self.taken(position, source);
-                    let mut label = MessageIdAndRetryCount::whole(position);
-                    if SELECTS && let Some(selection) = &mut self.sub.selection {
-                        let (dispatcher, who) =
-                            (&self.sub.dispatcher, &self.sub.consumers[consumer]);
-                        let (entries, to) = (&mut self.sub.entries, (consumer, who));
-                        label = selection.sent(entries, position, dispatcher, to, chosen.permits);
-                        label.id =
-                            ordered_ids::for_consumer(self.sub, self.log.state, consumer, label.id);
-                    }
+                    let label = self.label::<SELECTS>(position, consumer, &chosen);
                     let bytes = chosen.data.len() + ENTRY_COST;
                     if !self.send(cx, consumer, &candidate, (chosen, label), now) {
                         cx.output
@@ -268,6 +260,30 @@ impl DispatchContext<'_, '_> {
             }
         }
         true
+    }
+
+    /// Records which messages of its batch a delivery has, and returns its message id.
+    #[inline(always)]
+    fn label<const SELECTS: bool>(
+        &mut self,
+        at: Position,
+        consumer: ConsumerKey,
+        chosen: &OutgoingEntry,
+    ) -> MessageIdAndRetryCount {
+        let (sub, state) = (&mut *self.sub, &*self.log.state);
+        let mut label = MessageIdAndRetryCount::whole(at);
+        if SELECTS && let Some(selection) = &mut sub.selection {
+            let to = (consumer, &sub.consumers[consumer]);
+            label = selection.sent(&mut sub.entries, at, &sub.dispatcher, to, chosen.permits);
+        }
+        // An excerpt with its own id omits the reserved messages.
+        if state.transactions.is_some() && !label.id.is_excerpt() {
+            masked::note_delivery(sub, state, at, chosen.count);
+        }
+        if SELECTS {
+            label.id = ordered_ids::for_consumer(sub, self.log.state, consumer, label.id);
+        }
+        label
     }
 
     /// Chooses the consumer for an entry. Returns `None` if no ready consumer's selector takes it.
@@ -367,9 +383,6 @@ impl DispatchContext<'_, '_> {
             // The entry's consumers have acknowledged each of its messages.
             return self.ack_hidden_entry(position, source);
         };
-        if let Some(left) = &unreserved {
-            masked::note_delivery(self.sub, self.log.state, position, content.count, left);
-        }
         let candidate = EntryDispatchKeys {
             position,
             chunk: content.chunk,

@@ -99,24 +99,17 @@ fn reserved(sub: &Subscription, state: &TopicState, at: Position) -> Vec<i64> {
     all
 }
 
-/// Records that a batch of `count` messages is delivered with only its `unreserved` messages.
+/// Records the reserved messages of a batch of `count` messages that is delivered, if it has any.
 #[cold]
-pub(crate) fn note_delivery(
-    sub: &mut Subscription,
-    state: &TopicState,
-    at: Position,
-    count: u32,
-    unreserved: &[i64],
-) {
-    // With selectors, a delivery omits reserved messages and has its own message id.
-    if sub.is_divided() {
+pub(crate) fn note_delivery(sub: &mut Subscription, state: &TopicState, at: Position, count: u32) {
+    let Some(unreserved) = sub.unreserved(state, at) else {
         return;
-    }
+    };
     let open = sub.acks(state).ack_set(at);
     let words = 0..(count.div_ceil(64) as usize).min(MAX_WORDS);
     let masked = Vec::from_iter(words.map(|index| {
         let open = open.map_or(-1, |it| it.get(index).copied().unwrap_or(0));
-        open & taken(unreserved, count, index)
+        open & taken(&unreserved, count, index)
     }));
     let batches = &mut sub.entries.extend().masked;
     let batch = batches.all.entry(at).or_default();
