@@ -274,6 +274,9 @@ class TestDeduplication:
         broker, topic = place
         with connected(broker) as raw:
             raw.producer(topic, producer_name="p")
+            # Another payload under a producer's lowest id would count as a restart.
+            send(raw, 3)
+            raw.expect("SEND_RECEIPT", sequence_id=3)
             for again in (False, True):
                 for chunk in range(3):
                     send(raw, 4, b"chunk", uuid="u", chunk_id=chunk, num_chunks_from_msg=3, total_chunk_msg_size=15)

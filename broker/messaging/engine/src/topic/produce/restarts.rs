@@ -143,15 +143,21 @@ fn known_below(lowest: &[MessageDigest]) -> i64 {
     last.map_or(i64::MAX, |it| it.sequence_id)
 }
 
-/// Returns whether a connection's first new message has a skipped id, as a restart's can.
+/// Returns whether a connection's first new message has a skipped id, as a restart's can. An id that
+/// a delayed message has overtaken is expected instead.
 #[inline]
 pub(super) fn may_fill_gap(
     topic: &Topic,
     (key, id): (ProducerKey, DedupProducerId),
     publish: &PublishRequest,
 ) -> bool {
-    is_fresh(&topic.producers[key])
-        && publish.send.sequence_id.cast_signed() <= heritage::highest(topic, id)
+    let producer = &topic.producers[key];
+    let highest = || {
+        producer
+            .floor
+            .unwrap_or_else(|| heritage::highest(topic, id))
+    };
+    is_fresh(producer) && publish.send.sequence_id.cast_signed() <= highest()
 }
 
 /// Returns whether a producer may have begun its ids again with this connection, which has stored
