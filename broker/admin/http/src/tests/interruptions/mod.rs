@@ -66,6 +66,7 @@ const REPEATED: &[Call] = &[
         "persistent/t/n/p/subscription/s/replicatedSubscriptionStatus",
         "true",
     ),
+    ("DELETE", "schemas/t/n/p/schema", ""),
     ("DELETE", "persistent/t/n/p/truncate", ""),
     ("POST", "persistent/t/n/p/trim", ""),
     ("PUT", "persistent/t/n/p/compaction", ""),
@@ -151,7 +152,7 @@ fn publish(rig: &mut Rig, topic: &str) -> Option<ScriptedClient> {
 fn state(rig: &mut Rig) -> BTreeSet<String> {
     let (world, mut state) = (&mut rig.world, BTreeSet::new());
     for (key, (value, _)) in world.versioned_metadata() {
-        if vela_metadata::Table::Schema.has(key) {
+        if vela_metadata::Table::Schema.has(key) || vela_metadata::Table::SchemaVersion.has(key) {
             // Omit a schema's value, because it contains a wall-clock timestamp.
             state.insert(key.clone());
         } else if !vela_metadata::Table::Ledgers.has(key) {
