@@ -54,7 +54,7 @@ const LAYERS: [&str; 16] = [
 /// The layers of `http`. A module may import only from its own and earlier layers, and the state in
 /// the crate's root.
 const HTTP_LAYERS: [&str; 9] = [
-    "clock given header_case job_status params publish_time pulsar_paths response sample socket urls write_timeout",
+    "clock given header_case job_status job_switch params publish_time pulsar_paths response sample socket urls write_timeout",
     "cluster path_encoding pool target",
     "answer body health message_headers reports server spare topic_list",
     "admission audit authentication authorization cross_site intents",

@@ -283,6 +283,18 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
     (in_flight, waiting)
 }
 
+/// Forgets the chunks of an Exclusive or Failover subscription that has too many. It does not depend
+/// on them, and a pause could keep it from completing a message.
+fn shed_chunks(sub: &mut Subscription, account: &Account) {
+    if let Some(charges) = &sub.memory.charges
+        && !sub.dispatcher.tracks_pending()
+        && let (bytes, _) = sub.entries.bytes()
+        && is_too_much(account, Kind::Deliveries, &charges.deliveries, bytes)
+    {
+        sub.entries.forget_chunks(&mut sub.memory.leftovers);
+    }
+}
+
 /// Updates a subscription's memory charges, and pauses or resumes it. Returns `true` if the
 /// subscription may read further than before.
 pub(crate) fn measure(
@@ -301,19 +313,7 @@ pub(crate) fn measure(
     if is_pressed {
         sub.entries.shrink_tables();
     }
-    // An Exclusive or Failover subscription does not depend on these records, and a pause could
-    // keep it from completing a message.
-    if !sub.dispatcher.tracks_pending()
-        && let Some(it) = &sub.memory.charges
-        && is_too_much(
-            account,
-            Kind::Deliveries,
-            &it.deliveries,
-            sub.entries.bytes().0,
-        )
-    {
-        sub.entries.forget_chunks(&mut sub.memory.leftovers);
-    }
+    shed_chunks(sub, account);
     let (in_flight, waiting) = delivery_bytes(sub);
     let promised = promised_bytes(sub, topic, in_flight);
     sub.memory.promise.set(account, promised as u64);

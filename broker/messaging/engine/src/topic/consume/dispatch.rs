@@ -163,11 +163,8 @@ impl Topic {
             if recalls {
                 continue;
             }
-            let rule = (sub.entries.delayed).within_memory(
-                rule,
-                cx.engine,
-                cx.limits.delayed_subscriptions,
-            );
+            let sharing = cx.limits.delayed_subscriptions;
+            let rule = sub.entries.delayed.within_memory(rule, cx.engine, sharing);
             if sub.throttle.is_some() {
                 cx.limits.dispatch.begin_pass(cx.engine, sub, &log, now);
             }
