@@ -58,6 +58,8 @@ PRODUCERS: Rules[Producer] = {
     "sending again needs deduplication, a name, and sends that do not fail singly":
         lambda it: it.is_numbered and not (it.app.has("deduplication") and it.is_named and it.is_patient and not it.is_transactional),
     # Limits that the manual names.
+    "the broker refuses a Go batch in a transaction (docs/transactions.md)":
+        lambda it: it.language == "go" and it.is_transactional and it.batches,
     "a replay is not deduplicated if a batch's ids have gaps or are encrypted, nor in another region (docs/compatibility.md)":
         lambda it: it.is_numbered and (it.packing == "key_batches" or it.app.has("partitioned", "scalable", "encryption", "fail_over")),
     "a named Python producer that reconnects before its first receipt repeats its sequence ids (docs/compatibility.md)":
