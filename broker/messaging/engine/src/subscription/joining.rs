@@ -104,7 +104,7 @@ impl Subscription {
         ConsumerAdmissionResult::Granted
     }
 
-    /// Counts the time without consumers anew, if the subscription has none.
+    /// Resets the inactivity timer of a subscription that has no consumers.
     pub(crate) fn renew_idleness(&mut self, now: Now) {
         self.idle_since = self.idle_since.map(|_| now.ms);
     }
