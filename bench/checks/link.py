@@ -4,9 +4,12 @@
 """
 
 import asyncio
+import functools
 import re
 import socket
 import struct
+import sys
+import threading
 import time
 from collections.abc import Callable, Mapping
 from typing import cast
@@ -88,6 +91,15 @@ async def dial(host: str, port: int, is_slow: bool) -> socket.socket:
     return link
 
 
+@functools.cache
+def own_loop() -> asyncio.AbstractEventLoop:
+    """An event loop in another thread. It needs the interpreter's lock after each system call, so that changes hands more often."""
+    sys.setswitchinterval(0.0002)
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    return loop
+
+
 class Link(asyncio.Protocol):
     """`ending` says why it has ended. A wait then raises ConnectionError. `consumers` counts the accepted SUBSCRIBEs."""
 
@@ -99,10 +111,12 @@ class Link(asyncio.Protocol):
         self._commands, self._changed, self._reading = Commands(), asyncio.Event(), Pace()
         self._is_writable, self._is_within_frame, self._owes_pong = True, False, False
         self._answers: dict[int, str] = {}
+        self._is_apart = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.write(CONNECT)
+        if not self.is_connected:
+            self.write(CONNECT)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.ending = self.ending or f"the broker has closed the connection ({error or 'in good order'})"
@@ -155,7 +169,18 @@ class Link(asyncio.Protocol):
     def close(self, reason: str = "closed by the client") -> None:
         if not self.ending:
             self.ending = reason
-            self.transport.abort()
+            if self._is_apart:
+                own_loop().call_soon_threadsafe(self.transport.abort)
+            else:
+                self.transport.abort()
+
+    async def read_apart(self) -> None:
+        """Goes on in `own_loop`, and can only be closed from now on. One turn of a loaded event loop can take five seconds, after which
+        a broker rightly takes a reader for stalled."""
+        peer, self._is_apart = self.transport.get_extra_info("socket").dup(), True
+        self.transport.set_protocol(asyncio.Protocol())
+        self.transport.abort()
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(own_loop().create_connection(lambda: self, sock=peer), own_loop()))
 
     def read_at(self, pace: Pace) -> None:
         self._reading = pace

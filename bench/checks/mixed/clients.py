@@ -245,6 +245,7 @@ class Clients:
                 self._consumers[link] = {}
                 link.read_at(Pace(SLOW_SPEEDS[number % len(SLOW_SPEEDS)], math.inf))
                 link.write(b"".join(permits(wire.varint(each), it.permits) for each in range(len(topics))))
+                await link.read_apart()
 
         names = [f"s{self._first_subscription + number}" for number in range(it.subscriptions + it.absent)]
         if it.absent and (away := await self._attach(broker, topics, names[it.subscriptions :], True)):
