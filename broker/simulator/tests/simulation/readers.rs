@@ -254,20 +254,26 @@ fn a_reader_that_stands_still_keeps_its_ledgers_until_they_are_evicted() {
 
 #[test]
 fn only_the_same_reader_continues_after_an_unload() {
-    for (successor, expected) in [("first", &["b"][..]), ("second", &["a", "b"])] {
+    for (successor, names_its_position, expected) in [
+        ("first", true, &["b"][..]),
+        ("second", true, &["a", "b"]),
+        ("first", false, &["a", "b"]),
+    ] {
         let (mut world, topic, _) = filled(&["a", "b"]);
-        let open = |world: &mut World, name: &str| {
+        let open = |world: &mut World, name: &str, start: Option<_>| {
             let mut client = ScriptedClient::connect(world, 0);
             let mut command = say::reader(&topic, "fixed", 7, client.request());
             command.consumer_name = Some(name.into());
+            command.start_message_id = start.or(command.start_message_id);
             client.subscribe_with(world, command);
             client
         };
-        let mut client = open(&mut world, "first");
+        let mut client = open(&mut world, "first", None);
         let got = client.receive(&mut world, 7, 1);
         client.ack(&mut world, 7, vec![got[0].id()], true);
         world.expect_done(&topic, vela_engine::admin::TopicRequest::Unload);
-        let texts = open(&mut world, successor).receive_texts(&mut world, 7, 10);
+        let start = names_its_position.then(|| got[0].id());
+        let texts = open(&mut world, successor, start).receive_texts(&mut world, 7, 10);
         assert_eq!(texts, expected);
     }
 }

@@ -35,6 +35,7 @@ use crate::subscription::dispatcher::Dispatcher;
 use crate::subscription::joining::ConsumerAdmissionResult;
 use crate::subscription::selection::admission::SubscriptionAndConsumerFilters;
 use crate::subscription::{ORPHAN_MS, Subscription, reservations, roles};
+use crate::topic::lifetime::readers;
 
 /// The dispatcher that a subscription gets if this is its first consumer.
 pub(crate) fn new_dispatcher(
@@ -150,13 +151,21 @@ impl Topic {
         }
     }
 
-    /// Ends the subscription of a reader that an unload has closed, if another reader takes its name.
+    /// Ends the subscription of a reader that an unload has closed, if another reader takes its name,
+    /// or if it would skip entries after the start that the client asks for.
     fn forget_unloaded_reader(&mut self, cx: &mut TopicContext<'_>, open: &OpenConsumer) {
-        if let Some(&key) = self.sub_names.get(&open.subscription)
-            && let Some(name) = self.subs[key].unloaded_reader
-            && name != murmur3(open.name.as_bytes())
-            && !self.subs[key].resetting
-        {
+        let Some(&key) = self.sub_names.get(&open.subscription) else {
+            return;
+        };
+        let sub = &self.subs[key];
+        let Some(name) = sub.unloaded_reader.filter(|_| !sub.resetting) else {
+            return;
+        };
+        let next = (open.start).and_then(|it| self.state.ledgers.next(it.stored()));
+        let skips = next.is_some_and(|it| it <= sub.own.mark_delete());
+        if skips || name != murmur3(open.name.as_bytes()) {
+            let at = readers::position(sub);
+            readers::expect_again(self, at, cx.now);
             self.remove_subscription(cx, key);
         }
     }
@@ -299,7 +308,7 @@ impl Topic {
         let mut sub = Subscription::new(&open.subscription, CursorRole::Reader, None, mark_delete);
         sub.own_properties.clone_from(&open.properties);
         let key = self.insert_subscription(cx, sub);
-        super::lifetime::readers::store_presence(self, cx.commits, cx.now);
+        readers::store_presence(self, cx.commits, cx.now);
         key
     }
 
