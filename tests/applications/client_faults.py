@@ -197,13 +197,14 @@ async def java_drops_a_new_partition_after_a_timeout(b: Bench) -> None:
 @case("a cumulative acknowledgment takes the chunks of a message")
 async def python_drops_a_message_that_a_reconnect_interrupts(b: Bench) -> None:
     consumer = await b.subscribe("python")
-    for index in range(2):
-        with b.region.connect(b.topic) as producer:
-            producer.producer(b.topic)
+    await b.admin("POST", "dispatchRate", {"dispatchThrottlingRateInMsg": 1, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 3600})
+    with b.region.connect(b.topic) as producer:
+        producer.producer(b.topic)
+        for index in range(2):
             producer.publish(b"half", uuid="u", chunk_id=index, num_chunks_from_msg=2, total_chunk_msg_size=8, uncompressed_size=8)
-        await b.await_figure("msgOutCounter", 1)
-        if index == 0:
-            await b.admin("PUT", "unload")
+    await b.await_figure("msgOutCounter", 1)
+    await b.admin("PUT", "unload")
+    await b.admin("DELETE", "dispatchRate")
     await b.publish_in_chunks(b"after")
     got = await b.receive(consumer, 1)
     expect([it.message.payload for it in got], [b"after"])

@@ -20,11 +20,11 @@ EARLIEST = {"ledgerId": 2**64 - 1, "entryId": 2**64 - 1}
 
 
 def read_entries(region: Region, topic: str, kinds: frozenset[int] | None = None) -> list[Entry]:
-    """The entries that a reader gets; with `kinds`, only those that have a message of these kinds."""
+    """The entries as a copy gets them, with every stored chunk; with `kinds`, only those that have a message of these kinds."""
     properties = selecting(kinds) if kinds else {}
     entries = []
     with region.connect(topic) as connection:
-        connection.subscribe(topic, f"log-{uuid.uuid4().hex}", durable=False, start_message_id=EARLIEST,
+        connection.subscribe(topic, f"vela-copy-{uuid.uuid4().hex}", durable=False, start_message_id=EARLIEST,
                              metadata=[{"key": key, "value": value} for key, value in properties.items()], skip=("REACHED_END_OF_TOPIC",))
         connection.flow(1_000_000)
         with suppress(TimeoutError):

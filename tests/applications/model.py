@@ -142,8 +142,8 @@ class Subscription(Party):
     def drops_chunks(self) -> bool:
         """Whether a reconnect within a chunked message makes its client pass over that message, until it is opened again.
 
-        The Python client takes the repeated first chunk for damage. A reader resumes behind its last message, so after earlier chunks."""
-        return any(it.packing == "chunks" for it in self.app.producers) and (self.language == "python" or self.type == "Reader")
+        The Python client takes the repeated first chunk for damage."""
+        return any(it.packing == "chunks" for it in self.app.producers) and self.language == "python"
 
     @property
     def drops_replay(self) -> bool:

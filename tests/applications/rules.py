@@ -131,7 +131,7 @@ def discards(app: Application, history: History) -> Iterator[str]:
              "skipped": "clear" in actions, "subscription_deleted": "recreate" in actions,
              "selector": any(it.selector in ("subscription", "drop") for it in app.subscriptions),
              "other_cluster": any(it.is_replicated for it in app.subscriptions),
-             "incomplete_chunks": app.has("chunks") and app.has("scalable")}
+             "incomplete_chunks": app.has("chunks")}
     for reason, count in history.discards.items():
         if not given.get(reason):
             yield f"{count} messages are discarded for the reason {reason}"

@@ -16,11 +16,6 @@ def waits_for_acks(c: Context[Subscription]) -> bool:
     return not c.it.app.has("chunks") and c.it.failure != "later" and choices.has_ack_receipts(c)
 
 
-def queue_size(c: Context[Subscription]) -> Any:
-    """The client never returns the permit of a last chunk that it cannot join to a message, so a few of those stop a small queue."""
-    return c.one(50, None) if c.it.app.has("chunks") else choices.queue_size(c)
-
-
 def letter_options(c: Context[Subscription]) -> dict[str, bool]:
     """Without chunking, a large dead letter cannot be sent."""
     return {"EnableChunking": True, "DisableBatching": True} if gets(c.it, "chunks") else {}
@@ -57,10 +52,10 @@ RECEIVER: ConsumerTable = {
     **ALL,
     "Name": choices.consumer_name,
     "Properties": choices.consumer_properties,
-    "ReceiverQueueSize": queue_size,
+    "ReceiverQueueSize": choices.queue_size,
     "StartMessageIDInclusive": [True],
     "Decryption": lambda c: when(c.it.app.has("encryption"), [PUBLIC_KEY, PRIVATE_KEY]),
-    "MaxPendingChunkedMessage": [1000],
+    "MaxPendingChunkedMessage": [2, 1000],
     "ExpireTimeOfIncompleteChunk": [600_000 * MS],
     "AutoAckIncompleteChunk": [True],
     **excluded(choices.LISTENER, "MessageChannel"),
@@ -83,7 +78,7 @@ CONSUMER: ConsumerTable = {
     "KeySharedPolicy": lambda c: when(c.it.type == "Key_Shared", {"Mode": 1, "HashRanges": choices.hash_range(c)}
                                       if c.it.key_mode == "sticky" else {"AllowOutOfOrderDelivery": c.it.key_mode == "unordered"}),
     "ReceiverQueueSize": lambda c: when(not waits_for_acks(c), queue_size(c)),
-    "EnableAutoScaledReceiverQueueSize": lambda c: when(not c.it.app.has("chunks"), c.maybe(True)),
+    "EnableAutoScaledReceiverQueueSize": [True],
     "NackRedeliveryDelay": lambda c: c.one(100, 500) * MS,
     "NackPrecisionBit": [0, 4],
     "ReplicateSubscriptionState": lambda c: c.it.is_replicated,

@@ -26,12 +26,6 @@ def key_policy(c: Context[Subscription]) -> Any:
     return when(c.it.type == "Key_Shared", sticky if c.it.key_mode == "sticky" else automatic)
 
 
-def loses_permits(c: Context[Subscription]) -> bool:
-    """4.2.4 returns no permit for a last chunk without its first, as after a clear or a resend (docs/compatibility.md)."""
-    may_store_twice = c.it.app.has(*LOSE_RECEIPTS, "postgres") and not c.it.app.has("deduplication")
-    return c.it.app.has("chunks") and ("clear" in c.it.actions or may_store_twice)
-
-
 def pools_messages(c: Context[Subscription]) -> Any:
     """A pooled message that was compressed can return its payload only once, so it would be empty in a retry or dead letter topic."""
     return when(not c.it.retries, c.maybe(True))
@@ -81,9 +75,9 @@ PRODUCER: ProducerTable = {
 RECEIVER: ConsumerTable = {
     **ALL,
     "defaultCryptoKeyReader": lambda c: when(c.it.app.has("encryption"), f"file://{PRIVATE_KEY}"),
-    "receiverQueueSize": lambda c: c.one(50, None) if loses_permits(c) else choices.queue_size(c),
+    "receiverQueueSize": choices.queue_size,
     "startMessageIdInclusive": [[]],
-    "maxPendingChunkedMessage": lambda c: c.one(100, 1000),
+    "maxPendingChunkedMessage": [1, 100],
     "autoAckOldestChunkedMessageOnQueueFull": [True],
     "expireTimeOfIncompleteChunkedMessage": [millis(600_000)],
     "poolMessages": pools_messages,
@@ -123,7 +117,7 @@ CONSUMER: ConsumerTable = {
     "keySharedPolicy": key_policy,
     "enableBatchIndexAcknowledgment": lambda c: c.it.has_index_acks,
     "startPaused": [True],
-    "autoScaledReceiverQueueSizeEnabled": lambda c: when(not loses_permits(c), c.maybe(True)),
+    "autoScaledReceiverQueueSizeEnabled": [True],
     **excluded(choices.NON_DURABLE, "subscriptionMode"),
     **excluded("the misspelled former name of maxPendingChunkedMessage", "maxPendingChuckedMessage"),
     **excluded(choices.LISTENER, "messageListener messageListenerExecutor batchReceivePolicy"),

@@ -2,6 +2,7 @@
 
 import collections
 
+import pulsar
 import pytest
 
 from publishing import SHARED, numbers, publish, publish_raw, take
@@ -30,16 +31,16 @@ class TestChunkedMessages:
         self.singles(raw, 50)
         first = make_raw()
         first.subscribe(topic, "s", "Shared")
-        first.flow(len(positions))
-        first.messages(len(positions))
+        first.flow(3)
+        first.messages(3)
         first.ack(*positions[:-1])
         first.close()
         await_clients(broker, topic, consumers=0, producers=1)
         second = make_raw()
         second.subscribe(topic, "s", "Shared")
         second.flow(100)
-        got = [m.payload for m in second.messages(51)]
-        assert got[0] == b"part" and got[1:] == numbers(50)
+        expected = [b"part"] * 3 * (len(published) == 3) + numbers(50)
+        assert [m.payload for m in second.messages(len(expected))] == expected
 
     def test_all_chunks_of_a_message_go_to_one_consumer(self, raw, make_raw, topic):
         consumers = [make_raw() for _ in range(3)]
@@ -66,14 +67,12 @@ class TestChunkedMessages:
         one.subscribe(topic, "s", "Shared")
         one.flow(2)
         raw.producer(topic, producer_id=50)
-        for number in range(2):
+        for number in range(4):
             self.chunk(raw, "u", number, 4)
         one.messages(2)
         two.subscribe(topic, "s", "Shared")
         two.flow(100)
         two.stats()
-        for number in range(2, 4):
-            self.chunk(raw, "u", number, 4)
         self.singles(raw, 30)
         assert [m.payload for m in two.messages(30)] == numbers(30)
         two.expect_silence(0.2)
@@ -93,6 +92,15 @@ class TestChunkedMessages:
         two.expect_silence(0.2)
         one.close()
         assert [m.payload for m in two.messages(4)] == [b"part%d" % n for n in range(4)]
+
+    @pytest.mark.vela_only
+    def test_a_reader_that_starts_between_the_chunks_of_a_message_gets_it(self, raw, client, topic):
+        raw.producer(topic, producer_id=50)
+        self.chunk(raw, "u", 0, 2)
+        ledger, entry = raw.publish(b"between", sequence_id=100, producer_id=50)
+        self.chunk(raw, "u", 1, 2)
+        reader = client.create_reader(topic, pulsar.MessageId(-1, ledger, entry))
+        assert reader.read_next(10_000).data() == b"partpart"
 
     def test_discarded_chunks_cost_no_credit_for_good(self, make_client, topic):
         """apache/pulsar#26675, apache/pulsar-client-go#833: with few pending messages allowed the consumer ran dry."""
@@ -119,7 +127,8 @@ def test_a_leftover_chunk_does_not_stop_a_subscription_after_a_restart(make_brok
         positions = []
         for number in range(3):
             entry = entry_bytes(
-                b"part", sequence_id=number, uuid="u", chunk_id=number, num_chunks_from_msg=3, total_chunk_msg_size=12)
+                b"part", sequence_id=number, uuid="u", chunk_id=number, num_chunks_from_msg=3, total_chunk_msg_size=12,
+                uncompressed_size=12)
             raw.write(send_frame(entry, producer_id=50, sequence_id=number, num_messages=1, is_chunk=True))
             positions.append(raw.expect("SEND_RECEIPT").position)
         publish_raw(raw, topic, 100, start=1)
@@ -131,4 +140,4 @@ def test_a_leftover_chunk_does_not_stop_a_subscription_after_a_restart(make_brok
     broker.start()
     client = make_client(broker.url)
     consumer = client.subscribe(topic, "s", SHARED, receiver_queue_size=100)
-    assert [message.data() for message in take(consumer, 100)] == numbers(100, 1)
+    assert [message.data() for message in take(consumer, 101)] == [b"part" * 3, *numbers(100, 1)]

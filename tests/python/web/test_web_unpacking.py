@@ -38,14 +38,14 @@ def resident(web):
 
 
 def publish(web, topic, data, ending=zlib.Z_FINISH, **metadata):
-    """One compressed entry and a plain one, for the subscription `s`."""
+    """One compressed entry and a plain one or the last chunk, for the subscription `s`."""
     with RawConnection(web.broker.host, web.broker.port) as raw:
         raw.connect()
         raw.subscribe(topic, "s", "Shared")
         raw.producer(topic)
         stream = zlib.compressobj()
         raw.publish(stream.compress(data) + stream.flush(ending), 0, **{"compression": "ZLIB", "uncompressed_size": len(data), **metadata})
-        raw.publish(b"next", 1)
+        raw.publish(b"next", 1, **({**metadata, "chunk_id": 1} if "chunk_id" in metadata else {}))
 
 
 def test_a_large_message_is_decompressed_as_it_is_sent(web, topic):
@@ -92,7 +92,7 @@ def test_what_does_not_fit_closes_the_socket_and_stays_in_the_backlog(web, topic
     entries = {
         f"{topic}-properties": (len(single).to_bytes(4, "big") + single + b"x", {"num_messages_in_batch": 1}),
         f"{topic}-block": (b"", {"compression": "LZ4", "uncompressed_size": 200 * MIB}),
-        f"{topic}-chunks": (b"", {"uuid": "u", "chunk_id": 0, "num_chunks_from_msg": 50, "total_chunk_msg_size": 200 * MIB}),
+        f"{topic}-chunks": (b"", {"uuid": "u", "chunk_id": 0, "num_chunks_from_msg": 2, "total_chunk_msg_size": 200 * MIB}),
     }
     consumers = {}
     for name, (data, metadata) in entries.items():

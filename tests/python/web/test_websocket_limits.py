@@ -322,7 +322,8 @@ def test_a_stray_first_chunk_does_not_keep_out_the_next_message(start, first):
 def test_unsubscribing_releases_incomplete_messages(start):
     web = start("--buffer-memory", "64")
     consumer = web.consumer(OPEN)
-    publish_chunks(web, [(0, 0, 6)])
+    web.admin("POST", f"{OPEN}/dispatchRate", {"dispatchThrottlingRateInMsg": 1, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 3600})
+    publish_chunks(web, [(0, number, 6) for number in range(6)])
     eventually(lambda: outbound(web) >= 6 * MIB)
     consumer.send({"type": "unsubscribe"})
     eventually(lambda: outbound(web) == 0)

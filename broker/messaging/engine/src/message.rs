@@ -87,6 +87,14 @@ pub struct AckedId {
     pub ack_set: Vec<i64>,
 }
 
+impl AckedId {
+    /// The acknowledgment of all messages of an entry.
+    pub(crate) fn whole(position: Position) -> Self {
+        let ack_set = Vec::new();
+        AckedId { position, ack_set }
+    }
+}
+
 /// One part of a large ACK command that is processed in several steps.
 #[derive(Debug)]
 pub struct AckPart {

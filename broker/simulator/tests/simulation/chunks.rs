@@ -1,5 +1,7 @@
 //! Chunked messages among scarce permits, negative acknowledgments and joining consumers.
 
+mod interleaving;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use vela_proto::command_subscribe::SubType;
@@ -170,7 +172,8 @@ fn interleave(world: &mut World, producer: &mut ScriptedClient, rng: &mut Rng) -
             begun += 1;
         }
         let (number, index, count) = open.swap_remove(rng.below(open.len() as u64) as usize);
-        producer.send_metadata(world, chunk(&number.to_string(), index, count), b"part");
+        let text = if index + 1 == count { b"last" } else { b"part" };
+        producer.send_metadata(world, chunk(&number.to_string(), index, count), text);
         producer.receipt(world);
         entries.push((number, index + 1 == count));
         open.extend((index + 1 < count).then_some((number, index + 1, count)));
@@ -188,9 +191,12 @@ fn a_cumulative_acknowledgment_spares_the_messages_that_end_after_it() {
             let mut client = ScriptedClient::connect(world, 0);
             client.subscribe(world, &topic, "s", false, 1);
             let got = client.receive(world, 1, 1 + rng.below(30) as u32);
-            let numbers = Vec::from_iter(got.iter().map(|it| it.entry as usize));
-            assert!(left.starts_with(&numbers), "VELA_SIM_SEED={seed}");
-            for last in got.iter().filter(|it| entries[it.entry as usize].1) {
+            let mut lasts = left.iter().filter(|it| entries[**it].1);
+            let is_in_order =
+                |it: &DeliveredTestMessage| lasts.next() == Some(&(it.entry as usize));
+            let got = Vec::from_iter(got.into_iter().filter(|it| it.text() == "last"));
+            assert!(got.iter().all(is_in_order), "VELA_SIM_SEED={seed}");
+            for last in &got {
                 client.ack(world, 1, vec![last.id()], true);
                 let is_done = |number| entries[..=last.entry as usize].contains(&(number, true));
                 left.retain(|it| !is_done(entries[*it].0));
@@ -209,18 +215,24 @@ fn a_cumulative_acknowledgment_spares_the_messages_that_end_after_it() {
 }
 
 #[test]
-fn a_cumulative_acknowledgment_takes_an_abandoned_message() {
+fn a_message_is_abandoned_only_after_ten_minutes_without_a_chunk() {
     let (mut world, topic, mut client) = filled(&[]);
+    let world = &mut world;
     world.configure(|it| it.keep_alive_interval_seconds = 0);
-    client.consume(&mut world, &topic, "s", false, 7, 10);
-    client.send_metadata(&mut world, chunk("u", 0, 2), b"half");
-    for (pause_ms, backlog) in [(0, 1), (60_000, 0)] {
-        world.advance(pause_ms);
-        client.send_metadata(&mut world, MessageMetadata::default(), b"whole");
-        let last = client.messages(&mut world).pop().unwrap();
-        client.ack(&mut world, 7, vec![last.id()], true);
-        assert_eq!(world.stats(&topic).subscriptions["s"].backlog, backlog);
+    client.consume(world, &topic, "s", false, 7, 10);
+    client.send_metadata(world, chunk("abandoned", 0, 2), b"never");
+    for index in 0..4 {
+        client.send_metadata(world, chunk("slow", index, 5), b"part");
+        client.send_metadata(world, MessageMetadata::default(), b"whole");
+        let got = client.messages(world);
+        assert_eq!(got.len(), 1);
+        client.ack(world, 7, vec![got[0].id()], true);
+        world.pass(590_000, 10_000);
+        let backlog = world.stats(&topic).subscriptions["s"].backlog;
+        assert_eq!(backlog, 1 + index as u64 + u64::from(index == 0));
     }
+    client.send_metadata(world, chunk("slow", 4, 5), b"part");
+    assert_eq!(client.texts(world), ["part"; 5]);
 }
 
 #[test]
@@ -235,26 +247,92 @@ fn a_message_is_spared_while_its_last_chunk_waits_for_permits_or_a_reconnect() {
             client.receipt(world);
         }
         client.subscribe(world, &topic, "s", false, 7);
-        let got = client.receive(world, 7, 2);
-        world.advance(61_000);
+        let got = client.receive(world, 7, 1);
+        world.pass(1_300_000, 10_000);
         if reconnects {
             client.close_consumer(world, 7);
             client.subscribe(world, &topic, "s", false, 7);
         }
-        client.ack(world, 7, vec![got[1].id()], true);
+        client.ack(world, 7, vec![got[0].id()], true);
         assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 3);
     }
 }
 
 #[test]
-fn a_parked_chunk_follows_its_redelivered_message() {
+fn a_transfer_is_completed_before_its_message_is_redelivered() {
     let (mut world, topic, mut client) = filled(&[]);
     client.consume(&mut world, &topic, "s", true, 7, 2);
     (0..3).for_each(|index| client.send_metadata(&mut world, chunk("u", index, 3), b"part"));
     assert_eq!(client.messages(&mut world).len(), 2);
-    client.consume(&mut world, &topic, "s", true, 8, 1);
-    client.close_consumer(&mut world, 8);
     client.say(&mut world, &say::redeliver(7, Vec::new(), None));
     let again = client.receive(&mut world, 7, 10);
-    assert_eq!(Vec::from_iter(again.iter().map(|it| it.entry)), [0, 1, 2]);
+    assert!(again.iter().map(|it| it.entry).eq([2, 0, 1, 2]));
+}
+
+/// Publishes a message of two chunks with another message between them.
+fn interleaved_pair() -> (World, String) {
+    let (mut world, topic, mut client) = filled(&[]);
+    for metadata in [
+        chunk("u", 0, 2),
+        MessageMetadata::default(),
+        chunk("u", 1, 2),
+    ] {
+        client.send_metadata(&mut world, metadata, b"part");
+        client.receipt(&mut world);
+    }
+    (world, topic)
+}
+
+#[test]
+fn only_clients_that_drop_passed_chunks_get_the_last_id_and_a_copy_gets_the_log() {
+    for (library, name, ids) in [
+        ("Pulsar-Java-v4.2.4", "r", [1, 2, 2]),
+        ("Pulsar Go v0.19.0", "r", [1, 0, 2]),
+        ("Vela-0.4.0", "vela-copy-1", [0, 1, 2]),
+    ] {
+        let (mut world, topic) = interleaved_pair();
+        let mut client = ScriptedClient::connect_as(&mut world, 0, library);
+        client.subscribe_with(&mut world, say::reader(&topic, name, 1, 1));
+        let got = client.receive(&mut world, 1, 10);
+        assert_eq!(Vec::from_iter(got.iter().map(|it| it.entry)), ids);
+    }
+}
+
+#[test]
+fn an_acknowledgment_of_only_the_first_chunk_leaves_the_message_whole() {
+    let (mut world, topic) = interleaved_pair();
+    let mut client = ScriptedClient::connect(&mut world, 0);
+    client.subscribe(&mut world, &topic, "s", true, 1);
+    let got = client.receive(&mut world, 1, 10);
+    client.ack_all(&mut world, 1, &got[..2]);
+    assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 2);
+}
+
+#[test]
+fn the_last_message_id_passes_over_an_incomplete_message() {
+    let (mut world, topic, mut client) = filled(&["whole"]);
+    client.send_metadata(&mut world, chunk("u", 0, 2), b"half");
+    client.receipt(&mut world);
+    client.subscribe(&mut world, &topic, "s", false, 7);
+    let answer = client.last_message_id(&mut world, 7, 50);
+    assert_eq!(answer.last_message_id.entry_id, 0);
+}
+
+#[test]
+fn a_subscription_that_forgets_its_chunks_finds_them_again() {
+    const CHUNKS: i32 = 120_000;
+    let (mut world, topic, mut client) = filled(&[]);
+    client.consume(&mut world, &topic, "s", true, 7, 1);
+    for index in 0..CHUNKS {
+        let frame = say::send_metadata(1, chunk("u", index, CHUNKS), &index.to_le_bytes());
+        world.feed(client.peer, &frame);
+    }
+    let got = client.receive(&mut world, 7, CHUNKS as u32);
+    assert!(
+        got.iter()
+            .map(|it| &it.payload[..])
+            .eq((0..CHUNKS).map(i32::to_le_bytes))
+    );
+    client.ack_all(&mut world, 7, &got[got.len() - 1..]);
+    assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 0);
 }

@@ -237,6 +237,18 @@ impl Table {
             .collect()
     }
 
+    /// Returns the entries of the view as a copy reads them, with the chunks of incomplete messages.
+    fn stored_view(&mut self) -> Vec<String> {
+        let subscribe = CommandSubscribe {
+            read_compacted: Some(true),
+            ..say::reader(&self.topic, "vela-copy-1", CONSUMER, self.client.request())
+        };
+        self.client.subscribe_with(&mut self.world, subscribe);
+        let texts = self.texts();
+        self.close();
+        texts
+    }
+
     fn publish_random(&mut self, rng: &mut Rng, entries: u64) {
         for _ in 0..entries {
             let count = if rng.one_in(40) { 70 } else { rng.range(1, 3) };
@@ -437,7 +449,7 @@ fn the_chunks_of_a_message_stay_or_go_together() {
             table.send(metadata, format!("{uuid}{chunk}").as_bytes());
         }
         table.compact();
-        table.view()
+        table.stored_view()
     };
     assert_eq!(
         compact_with(&[("a", 0), ("b", 0), ("a", 1), ("b", 1)]),
@@ -449,7 +461,7 @@ fn the_chunks_of_a_message_stay_or_go_together() {
     table.crash(|_, _| TornWrite::All);
     table.publish("z=1");
     table.compact();
-    assert_eq!(table.view(), ["c0", "c1", "z=1"]);
+    assert_eq!(table.stored_view(), ["c0", "c1", "z=1"]);
 }
 
 #[test]

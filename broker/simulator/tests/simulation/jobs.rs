@@ -265,7 +265,7 @@ fn a_negative_acknowledgment_of_the_last_chunk_brings_the_whole_job_again() {
             },
         );
     }
-    let last = client.messages(world)[4].id();
+    let last = client.messages(world)[2].id();
     for count in 1..3 {
         client.say(world, &say::redeliver(1, vec![last.clone()], None));
         let again = Vec::from_iter(
@@ -357,7 +357,7 @@ fn chunks_whose_first_chunk_is_gone_do_not_use_up_a_limit_of_unacknowledged_mess
             };
             publish(world, chunk);
         }
-        assert_eq!(client.messages(world).len(), 4);
+        assert!(client.messages(world).is_empty());
         for _ in 0..5 {
             publish(world, MessageMetadata::default());
         }

@@ -140,7 +140,7 @@ fn a_subscription_with_too_much_unacknowledged_reads_nothing_new() {
 
 /// Later chunks go to the consumer that has the earlier ones, although the key has a new owner; then the key moves.
 #[test]
-fn a_chunked_message_is_finished_where_it_was_begun() {
+fn a_chunked_message_takes_the_place_of_its_last_chunk_among_those_of_its_key() {
     let (mut world, topic, mut client) = filled(&[]);
     client.join(&mut world, &topic, SubType::KeyShared, 7, "old");
     client.flow(&mut world, 7, 100);
@@ -187,10 +187,8 @@ fn a_chunked_message_is_finished_where_it_was_begun() {
     client.publish_keyed(&mut world, 44, &moves, "after");
     let got = client.messages(&mut world);
     let texts: Vec<_> = got.iter().map(|m| (m.consumer, m.text())).collect();
-    let expected = ["chunk0", "chunk1", "between", "chunk2"];
-    assert_eq!(texts, expected.map(|text| (7, text.to_owned())));
-    client.ack_all(&mut world, 7, &got);
-    assert_eq!(client.deliveries(&mut world), [(8, "after".to_owned())]);
+    let expected = ["between", "chunk0", "chunk1", "chunk2", "after"];
+    assert_eq!(texts, expected.map(|text| (8, text.to_owned())));
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use vela_engine::admin::TopicRequest;
 use vela_engine::lapses::DroppedGuaranteeReason;
 use vela_log::transactions::{OUTCOMES_MAX, TxnStateChange};
-use vela_proto::{BaseCommand, MessageMetadata, ServerError};
+use vela_proto::{BaseCommand, ServerError};
 use vela_test_support::memory::TornWrite;
 
 use super::dedup::{self, open};
@@ -128,35 +128,23 @@ fn a_coordinator_forgets_the_oldest_commit_and_not_the_lowest_number() {
 }
 
 #[test]
-fn abandoned_chunked_messages_are_forgotten_before_one_that_goes_on() {
-    let (mut world, topic, client) = World::default().with_producer(1);
+fn abandoned_non_persistent_chunked_messages_are_forgotten_before_one_that_goes_on() {
+    let (world, topic) = (&mut World::default(), "non-persistent://public/default/t");
+    let mut client = ScriptedClient::producing(world, 0, topic);
+    (1..=2).for_each(|id| client.consume(world, topic, "s", true, id, 2000));
     let abandoned = |range: std::ops::Range<u32>| range.map(|n| (n.to_string(), 0));
     let live = |range: std::ops::Range<i32>| range.map(|id| ("live".to_owned(), id));
     let chunks = live(0..1).chain(abandoned(0..1000)).chain(live(1..2));
     for (uuid, id) in chunks.chain(abandoned(1000..1030)).chain(live(2..50)) {
-        let metadata = MessageMetadata {
-            uuid: Some(uuid.clone()),
-            chunk_id: Some(id),
-            num_chunks_from_msg: Some(50),
-            ..Default::default()
-        };
-        client.send_metadata(&mut world, metadata, uuid.as_bytes());
+        client.send_metadata(world, crate::jobs::chunk(&uuid, id, 50), uuid.as_bytes());
+        world.run_until_idle();
     }
-    world.run_until_idle();
-    for load in [LOADS[0], LOADS[2]] {
-        load(&mut world);
-        let mut client = ScriptedClient::connect(&mut world, 0);
-        (1..=2).for_each(|id| client.subscribe(&mut world, &topic, "s", true, id));
-        (1..=2).for_each(|id| client.flow(&mut world, id, 2000));
-        let mut got = client.deliveries(&mut world);
-        assert!(got.iter().any(|(consumer, _)| *consumer == 2));
-        got.retain(|(_, text)| text == "live");
-        assert_eq!(got, vec![(1, "live".to_owned()); 50]);
-        assert_eq!(
-            world.lapses(DroppedGuaranteeReason::ChunkedMessages),
-            1031 - 1024
-        );
-    }
+    let mut got = client.deliveries(world);
+    assert!(got.iter().any(|(consumer, _)| *consumer == 2));
+    got.retain(|(_, text)| text == "live");
+    assert_eq!(got, vec![(1, "live".to_owned()); 50]);
+    let lapses = world.lapses(DroppedGuaranteeReason::ChunkedMessages);
+    assert_eq!(lapses, 1031 - 1024);
 }
 
 #[test]

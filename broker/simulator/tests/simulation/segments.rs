@@ -510,7 +510,7 @@ fn neither_a_delay_nor_a_cut_message_keeps_a_stream_on_a_sealed_segment() {
             .for_each(|it| client.send_metadata(world, it, b"m"));
         let got = client.receive(world, 1, 10);
         split(world);
-        assert_eq!((got.len(), world.metadata(MARK)), (2, None));
+        assert_eq!((got.len(), world.metadata(MARK)), (1, None));
         assert_eq!(
             client
                 .last_message_id(world, 1, 50)

@@ -25,9 +25,6 @@ struct Run {
     /// One producer for each region.
     producers: Vec<Producer>,
     fenced: Option<Producer>,
-    /// Whether the run is finishing. Nothing more is sent then, so workers discard incomplete
-    /// chunked messages.
-    is_finishing: bool,
     /// A counter that makes reader names unique. A reader that reused a name still known to the
     /// broker would continue at that position.
     readers: u32,
@@ -41,7 +38,6 @@ impl Run {
             model: Model::new(site.listed, site.plan.evicts.then_some(1)),
             producers: Vec::from_iter((0..site.plan.regions).map(Producer::new)),
             fenced: None,
-            is_finishing: false,
             readers: 0,
             site,
             rng,
@@ -118,7 +114,6 @@ impl Run {
     /// Consumes one region's whole backlog, and checks that the other regions' backlogs then
     /// contain only messages that it never had.
     fn finish(&mut self) {
-        self.is_finishing = true;
         self.site.pass(2 * producers::DELAY_MAX_MS);
         for region in 0..self.site.listed {
             self.settle();

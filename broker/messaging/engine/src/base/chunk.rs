@@ -10,12 +10,9 @@ use std::hash::Hasher;
 use rustc_hash::FxHasher;
 use vela_codec::entry::Entry;
 use vela_codec::hot::MetadataView;
+use vela_log::Position;
 
 use super::murmur::murmur3;
-
-/// Time after which an incomplete message counts as abandoned, in milliseconds. By default, the
-/// official clients give it up as soon.
-pub(crate) const ABANDONED_MS: u64 = 60_000;
 
 /// An entry's place in a chunked message.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
@@ -27,7 +24,7 @@ pub(crate) struct Chunk {
 }
 
 /// The hash of a chunked message's uuid.
-#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+#[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub(crate) struct Uuid([u32; 2]);
 
 impl Uuid {
@@ -49,13 +46,13 @@ impl Uuid {
 }
 
 impl Chunk {
-    /// Returns the first or the last chunk of a two-chunk message.
+    /// Returns chunk `index` of a message of `count` chunks.
     #[cfg(test)]
-    pub(crate) const fn half(is_first: bool) -> Self {
+    pub(crate) fn numbered(uuid: &str, index: i32, count: i32) -> Self {
         Chunk {
-            uuid: Uuid([0; 2]),
-            index: !is_first as i32,
-            is_last: !is_first,
+            uuid: Uuid::of(uuid.as_bytes()),
+            index,
+            is_last: index == count - 1,
         }
     }
 
@@ -95,22 +92,56 @@ pub(crate) fn is_inner(data: &[u8]) -> bool {
     Chunk::of_entry(data).is_some_and(|it| !it.is_last)
 }
 
-/// The number of chunked messages of which a consumer has received some chunks, but not the last.
-/// A message that its producer has abandoned stays in the count.
-#[derive(Copy, Clone, Default, Debug)]
-pub(crate) struct UnfinishedChunkCount(u16);
+/// Collects the chunks of a message, going backwards from its last one.
+#[derive(Debug)]
+pub(crate) struct Assembly {
+    pub(crate) uuid: Uuid,
+    /// The number of chunks before those that were found.
+    missing: i32,
+    /// The latest entry of each chunk but the last, in falling order.
+    pub(crate) parts: Vec<Position>,
+    /// The other entries of those chunks, which resends have stored.
+    pub(crate) copies: Vec<Position>,
+}
 
-impl UnfinishedChunkCount {
-    pub(crate) fn note_sent(&mut self, chunk: Chunk) {
-        self.0 = match chunk {
-            Chunk { index: 0, .. } => self.0.saturating_add(1),
-            Chunk { is_last: true, .. } => self.0.saturating_sub(1),
-            _ => self.0.max(1),
-        };
+/// What an [`Assembly`] knows about its message.
+#[derive(Copy, Clone, Eq, PartialEq, Debug)]
+pub(crate) enum Progress {
+    Incomplete,
+    Complete,
+    /// No earlier chunk belongs to the message, and some are missing.
+    Broken,
+}
+
+impl Assembly {
+    pub(crate) fn new(last: Chunk) -> Self {
+        Assembly {
+            uuid: last.uuid,
+            missing: last.index,
+            parts: Vec::new(),
+            copies: Vec::new(),
+        }
     }
 
-    #[inline]
-    pub(crate) fn any(self) -> bool {
-        self.0 > 0
+    /// Takes the next earlier chunk that has the message's uuid.
+    pub(crate) fn offer(&mut self, at: Position, chunk: Chunk) -> Progress {
+        if chunk.is_last {
+            return Progress::Broken;
+        }
+        if chunk.index == self.missing - 1 {
+            self.missing -= 1;
+            self.parts.push(at);
+        } else {
+            self.copies.push(at);
+        }
+        match self.missing {
+            0 => Progress::Complete,
+            _ if chunk.is_first() => Progress::Broken,
+            _ => Progress::Incomplete,
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        (self.parts.capacity() + self.copies.capacity()) * size_of::<Position>()
     }
 }

@@ -40,7 +40,7 @@ reasons! {
     TopicDeleted "topic_deleted" "their topic was deleted",
     Selector "selector" "a selector rejected them",
     OtherCluster "other_cluster" "they were acknowledged in another cluster",
-    IncompleteChunks "incomplete_chunks" "their segment was sealed before the last chunk came",
+    IncompleteChunks "incomplete_chunks" "their message lacks some of its chunks",
     Unreadable "unreadable" "they were damaged, or given up",
     NonPersistent "non_persistent" "a non-persistent topic could not deliver them at once",
     Unclaimed "unclaimed" "no durable subscription claimed them in time",

@@ -8,6 +8,7 @@ pub mod discards;
 pub(crate) mod error_code;
 pub(crate) mod keys;
 pub mod lapses;
+pub(crate) mod ledgers;
 pub(crate) mod meter;
 pub(crate) mod murmur;
 pub mod principal;

@@ -54,6 +54,8 @@ pub(crate) enum TopicTimerAction {
     /// Resume the consumers that were paused while holding a possible poison message: one
     /// redelivered after another consumer lost its connection.
     Trials(SubscriptionKey),
+    /// Subscriptions have waited long enough for the rest of their incomplete chunked messages.
+    Chunks,
     /// Announce a replicator to the replication sender again, or delete the replicator.
     Replicator(SubscriptionKey),
     /// Check that the metadata correctly records whether a subscription has fully consumed

@@ -75,6 +75,25 @@ impl CompactedViewSearchState {
         Ok(Some(entry))
     }
 
+    /// Returns the last entry before the topic position `before`. Successive calls must not go
+    /// forward.
+    pub(crate) fn previous(
+        &mut self,
+        view: &CompactedView,
+        commits: &mut CommitLog,
+        before: Position,
+    ) -> Result<Option<CompactedEntry>, CompactedReadError> {
+        self.first(view, commits, |entry| entry.position >= before)?;
+        for index in (0..self.low).rev() {
+            let (found, entry) = self.read(view, commits, index)?;
+            if entry.position < before {
+                (self.low, self.high) = (found, found);
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the first entry of the compacted view at or after `index` whose position in the
     /// topic is known, with its index. `vela repair` replaces a lost entry with an empty entry,
     /// whose position is known only if it is the view's last entry.

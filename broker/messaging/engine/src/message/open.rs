@@ -193,6 +193,10 @@ pub struct OpenConsumer {
     pub returns_whole_batches: bool,
     /// The client discards an incomplete chunked message after a timeout, even while the broker has no permit for the rest.
     pub expires_chunks: bool,
+    /// The client may drop each chunk whose id is below its last cumulative acknowledgment.
+    pub drops_passed_chunks: bool,
+    /// The consumer copies the log, so it gets chunks one by one, in the order in which they are stored.
+    pub reads_entries: bool,
     /// The client's readers acknowledge the messages that the application takes.
     pub reader_acknowledges: bool,
     /// The subscription is to be replicated to the other clusters of its topic.

@@ -23,6 +23,9 @@ use vela_codec::Frame;
 use vela_proto::{self as proto, ServerError};
 use vela_selector::JmsMessageFilter;
 
+/// The beginning of the names under which `vela-client copy` reads a topic.
+const COPY_PREFIX: &str = "vela-copy-";
+
 /// Schema type of a consumer that takes whatever schema the topic has.
 const AUTO_CONSUME: i32 = proto::schema::Type::AutoConsume as i32;
 /// Largest metadata of a producer, in bytes. It is kept while the producer is connected.
@@ -310,6 +313,8 @@ impl Session {
             request_id: subscribe.request_id,
             sub_type,
             key_shared: subscribe.key_shared_meta.map(key_shared_meta),
+            reads_entries: subscribe.durable == Some(false)
+                && subscribe.subscription.starts_with(COPY_PREFIX),
             subscription: subscribe.subscription,
             name: subscribe.consumer_name.unwrap_or_default(),
             priority: subscribe.priority_level.unwrap_or(0),
@@ -333,6 +338,7 @@ impl Session {
             skips_lower_ids: self.conn.peer.is_go(),
             returns_whole_batches: self.conn.peer.is_cpp() || self.conn.peer.is_go(),
             expires_chunks: self.conn.peer.is_official(),
+            drops_passed_chunks: !(self.conn.peer.is_cpp() || self.conn.peer.is_go()),
             reader_acknowledges: self.conn.peer.is_official() || self.conn.peer.is_vela(),
             replicate: subscribe.replicate_subscription_state == Some(true),
             is_pump,

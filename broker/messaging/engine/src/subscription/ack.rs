@@ -14,7 +14,7 @@ use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::message::{AckedId, StaticServerError};
 use vela_base::invariant::broken;
-use vela_log::{self as log, CursorAckOutcome, LogRecord, Position};
+use vela_log::{self as log, CursorAckOutcome, LogRecord, Position, TopicState};
 
 const BEYOND: StaticServerError = (
     ServerError::UnknownError,
@@ -57,11 +57,6 @@ pub(super) fn is_next_whole_entry(id: &AckedId, next: &AckedId) -> bool {
         && next.ack_set.is_empty()
 }
 
-pub(super) fn whole_entry(position: Position) -> AckedId {
-    let ack_set = Vec::new();
-    AckedId { position, ack_set }
-}
-
 /// The outcome of an ACK.
 #[derive(Default)]
 pub(crate) struct AckResult {
@@ -99,15 +94,13 @@ impl Subscription {
             unmapped = FilteredBatchAckMapper::new(self, cx, log, consumer).plain(ids);
             done.unblocks = self.memory.holds_due();
         }
+        if !cumulative && self.entries.chunks().is_some() {
+            self.name_all_chunks(log.state, ids, |id| id, |at| Some(AckedId::whole(at)));
+        }
         let deferring = log
             .view
             .and_then(|view| self.defer_acks(log, view, ids, cumulative));
         if !cumulative {
-            if self.entries.chunks().is_some() {
-                let whole = ids.iter().filter(|id| id.ack_set.iter().all(|it| *it == 0));
-                let others = self.other_chunks(whole.map(|id| id.position));
-                ids.extend(others.map(whole_entry));
-            }
             // The Go client lists ids in no order. The order has no effect on the outcome.
             ids.sort_unstable_by_key(|id| id.position);
             masked::exclude(self, log.state, ids);
@@ -123,7 +116,7 @@ impl Subscription {
         {
             // A cumulative ACK with other than one id, or on a Shared subscription, is accepted and ignored.
             let mut singly = Vec::new();
-            done.refusal = self.ack_cumulative(cx, log, (consumer, id), now, &mut singly);
+            done.refusal = self.ack_cumulative(cx, log, (consumer, id), &mut singly);
             // As in Pulsar, it counts as one acknowledgment, however many messages it covers.
             let count = u64::from(done.refusal.is_none());
             self.consumers[consumer].acked.add(count, now.ms);
@@ -147,19 +140,30 @@ impl Subscription {
         done
     }
 
-    /// Returns the other chunks of each message whose last chunk is among the `named` entries.
-    #[inline]
-    pub(super) fn other_chunks(
+    /// Makes `ids` name a chunked message with all its chunks if they name its last one, and with
+    /// none otherwise. Each chunk is named once, by what `add` returns for it.
+    #[cold]
+    pub(super) fn name_all_chunks<T>(
         &self,
-        named: impl Iterator<Item = Position>,
-    ) -> std::vec::IntoIter<Position> {
-        let chunks = self.entries.chunks().filter(|it| !it.is_empty());
-        let others = chunks.map(|chunks| {
-            let named = BTreeSet::from_iter(named);
-            let others = named.iter().flat_map(|at| chunks.before_last(*at));
-            Vec::from_iter(others.filter(|at| !named.contains(at)))
+        state: &TopicState,
+        ids: &mut Vec<T>,
+        id_of: impl Fn(&T) -> &AckedId,
+        add: impl Fn(Position) -> Option<T>,
+    ) {
+        let Some(chunks) = self.entries.chunks() else {
+            return;
+        };
+        let mut lasts = BTreeSet::new();
+        ids.retain(|it| {
+            let AckedId { position, ack_set } = id_of(it);
+            let is_last = chunks.message(*position).is_some() && ack_set.iter().all(|it| *it == 0);
+            !is_last || lasts.insert(*position)
         });
-        others.unwrap_or_default().into_iter()
+        let inner = BTreeSet::from_iter(lasts.iter().flat_map(|at| chunks.members(*at)));
+        let is_inner = |at: Position| chunks.is_inner(at) || inner.contains(&at);
+        ids.retain(|it| !is_inner(id_of(it).position));
+        let passed = self.view_mark_delete(state);
+        ids.extend(inner.into_iter().filter(|at| *at > passed).filter_map(add));
     }
 
     /// Acknowledges the messages that the consumers' message selectors have rejected.
@@ -167,10 +171,14 @@ impl Subscription {
         &mut self,
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
-        ids: &[AckedId],
+        ids: &mut Vec<AckedId>,
         now: Now,
     ) -> AckResult {
         let (before, mut done) = (self.mark_delete(log.state), AckResult::default());
+        if self.entries.chunks().is_some() {
+            self.name_all_chunks(log.state, ids, |id| id, |at| Some(AckedId::whole(at)));
+            ids.sort_by_key(|id| id.position);
+        }
         self.ack_individually(cx, log, ids, &mut done);
         done.trims = self.finish_ack(log, before, ids.len(), now);
         done
@@ -200,7 +208,6 @@ impl Subscription {
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
         (consumer, id): (ConsumerKey, &AckedId),
-        now: Now,
         singly: &mut Vec<AckedId>,
     ) -> Option<StaticServerError> {
         let named = id.position;
@@ -218,11 +225,11 @@ impl Subscription {
             if position <= self.mark_delete(log.state) {
                 return wide;
             }
-            &whole_entry(position)
+            &AckedId::whole(position)
         } else {
             id
         };
-        (self.ack_through(cx, log, (id, named), now, singly)).or(wide)
+        (self.ack_through(cx, log, (id, named), singly)).or(wide)
     }
 
     /// Acknowledges cumulatively up to `id`, except for the chunks of messages that end after the
@@ -234,10 +241,9 @@ impl Subscription {
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
         (id, named): (&AckedId, Position),
-        now: Now,
         singly: &mut Vec<AckedId>,
     ) -> Option<StaticServerError> {
-        let Some(spared) = cumulative::spare_chunks(self, log, (id, named), now, singly) else {
+        let Some(spared) = cumulative::spare_chunks(self, log, (id, named), singly) else {
             return self.mark_through(log, id.position, &id.ack_set);
         };
         self.move_cursor(log, log.state.ledgers.prev(spared));
@@ -491,7 +497,7 @@ impl Subscription {
             // A consumer that requests redelivery is unblocked as soon as it is below its
             // unacked-message limit, not only at half of the limit.
             let limit = self.max_unacked_per_consumer(cx);
-            if self.entries.acknowledgeable(Some(consumer)) < limit
+            if self.entries.held().unacked_of(consumer) < limit
                 && !super::losses::holds_suspect(self, consumer)
             {
                 self.consumers.unblock(consumer);

@@ -11,7 +11,6 @@ use std::ops::{Index, IndexMut};
 
 use super::cumulative::CumulativeAcks;
 use super::permits::{ConsumerPermitBalance, Permits};
-use crate::base::chunk::{Chunk, UnfinishedChunkCount};
 use crate::base::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
 use crate::base::meter::{EntryRateMeter, EventRateMeter, FirstAndLastEventTimes};
 use crate::base::time::Now;
@@ -54,10 +53,13 @@ pub(crate) struct Consumer {
     /// increasing counter at that time.
     picked: u64,
     account: ConsumerPermitBalance,
+    /// The consumer gets the rest of a chunked message even without permits, because its next FLOW
+    /// could arrive after the client's chunk timeout.
     expires_chunks: bool,
-    /// The number of partly delivered chunked messages. Their remaining chunks are sent even
-    /// without permits, because the next FLOW could arrive after the client's chunk timeout.
-    unfinished: UnfinishedChunkCount,
+    pub(super) drops_passed_chunks: bool,
+    pub(super) reads_entries: bool,
+    /// The consumer is receiving the chunks of a message, and gets nothing else meanwhile.
+    in_transfer: bool,
     /// SUBSCRIBE was answered, so deliveries arrive after that response.
     opened: bool,
     /// The consumer has too many unacknowledged messages.
@@ -118,7 +120,9 @@ impl Consumer {
             picked: 0,
             account: ConsumerPermitBalance::new(open.returns_whole_batches),
             expires_chunks: open.expires_chunks,
-            unfinished: UnfinishedChunkCount::default(),
+            drops_passed_chunks: open.drops_passed_chunks,
+            reads_entries: open.reads_entries,
+            in_transfer: false,
             opened: false,
             blocked: false,
             barred: false,
@@ -172,24 +176,23 @@ impl Consumer {
     /// Returns whether the consumer can receive an entry, ignoring permits.
     #[inline]
     pub(crate) fn accepts_entries(&self) -> bool {
-        self.opened
-            && !self.blocked
-            && !self.barred
-            && !self.awaits_pool
-            && self.unwritten < self.window
+        self.opened && !self.blocked && !self.in_transfer && self.has_room()
+    }
+
+    #[inline]
+    fn has_room(&self) -> bool {
+        !self.barred && !self.awaits_pool && self.unwritten < self.window
     }
 
     /// Whether the consumer can receive an entry.
     #[inline]
     pub(crate) fn available(&self) -> bool {
-        self.accepts_entries() && (self.account.balance() > 0 || self.unfinished.any())
+        self.accepts_entries() && self.account.balance() > 0
     }
 
-    /// Whether the consumer is available only for the remaining chunks of its partly delivered
-    /// chunked messages.
-    #[inline]
-    pub(super) fn only_accepts_chunks(&self) -> bool {
-        self.unfinished.any() && self.account.balance() <= 0
+    /// Whether the consumer can receive the next chunk of a transfer.
+    pub(super) fn accepts_chunk(&self) -> bool {
+        self.has_room() && (self.expires_chunks || self.account.balance() > 0)
     }
 
     /// Counts deliveries that are being sent to the consumer's session.
@@ -400,20 +403,11 @@ impl ConsumerSet {
         });
     }
 
-    /// Records that a chunk was sent to the consumer.
-    pub(super) fn note_chunk(&mut self, index: ConsumerKey, chunk: Chunk) {
-        if self.consumers[index].expires_chunks {
-            self.consumers[index].unfinished.note_sent(chunk);
-            self.refresh(index);
-        }
-    }
-
-    /// Stops sending the consumer the remaining chunks of a message while it has no permits,
-    /// because another message precedes those chunks.
-    #[cold]
-    pub(super) fn end_chunk_overdraft(&mut self, index: ConsumerKey) {
-        self.consumers[index].unfinished = UnfinishedChunkCount::default();
-        self.refresh(index);
+    pub(super) fn set_in_transfer(&mut self, index: ConsumerKey, in_transfer: bool) {
+        self.change(index, |consumer| {
+            consumer.in_transfer = in_transfer;
+            0
+        });
     }
 
     /// Refunds the permits of a batch that the consumer has discarded. See
@@ -490,7 +484,8 @@ impl ConsumerSet {
             );
             0
         });
-        was_full && self.consumers[index].accepts_entries()
+        let consumer = &self.consumers[index];
+        was_full && (consumer.accepts_entries() || consumer.in_transfer)
     }
 
     /// The consumers that became able to receive an entry since the last dispatch pass.

@@ -8,19 +8,14 @@ use vela_log::transactions::TxnId;
 use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
-use super::ack::whole_entry;
 use super::reservations::takes_any;
 use super::{Subscription, TopicLogView};
-use crate::base::chunk::ABANDONED_MS;
 use crate::base::keys::ConsumerKey;
-use crate::base::time::Now;
 use crate::message::{AckedId, StaticServerError};
 
 /// Maximum number of entries that a cumulative acknowledgment acknowledges individually, because
 /// they follow a chunk that it spares. The others wait for the next one.
 const SINGLY_MAX: usize = 8192;
-/// Maximum number of entries after its latest chunk among which the rest of an old message is expected.
-const SEARCHED_MAX: u64 = 50_000;
 
 const PASSES_UNCOMMITTED: StaticServerError = (
     ServerError::TransactionConflict,
@@ -51,10 +46,7 @@ impl CumulativeAcks {
 
     fn limit_to(&mut self, id: &AckedId, txn: Option<TxnId>) {
         self.limit = Some(Box::new(Limit {
-            id: AckedId {
-                position: id.position,
-                ack_set: id.ack_set.clone(),
-            },
+            id: id.clone(),
             txn,
             is_logged: false,
         }));
@@ -105,27 +97,20 @@ pub(super) fn spare_chunks(
     sub: &Subscription,
     log: &TopicLogView<'_>,
     (id, named): (&AckedId, Position),
-    now: Now,
     singly: &mut Vec<AckedId>,
 ) -> Option<Position> {
     let (chunks, state) = (sub.entries.chunks()?, &*log.state);
-    let may_follow = |latest, sent_ms| {
-        now.ms < sent_ms + ABANDONED_MS
-            || (sub.read < log.confirmed
-                && state.ledgers.entries_between(latest, sub.read.max(latest)) < SEARCHED_MAX)
-    };
-    let acks = sub.acks(state);
+    // The compacted view keeps its chunks, whatever the cursor does.
+    let view = log.view.filter(|_| sub.reads_compacted());
+    let (acks, horizon) = (sub.acks(state), view.map(|it| it.horizon));
     let is_spared =
-        |at: &Position| !acks.is_acked(*at) && chunks.ends_after(*at, named, may_follow);
+        |at: &Position| Some(*at) > horizon && !acks.is_acked(*at) && chunks.ends_after(*at, named);
     let first = chunks.through(id.position).find(is_spared)?;
     let next = |at: &Position| acks.next_unacked(&state.ledgers, *at);
     let between = std::iter::successors(next(&first), next).take_while(|at| *at < id.position);
     let others = between.take(SINGLY_MAX).filter(|at| !is_spared(at));
-    singly.extend(others.map(whole_entry));
-    singly.extend((!is_spared(&id.position)).then(|| AckedId {
-        position: id.position,
-        ack_set: id.ack_set.clone(),
-    }));
+    singly.extend(others.map(AckedId::whole));
+    singly.extend((!is_spared(&id.position)).then(|| id.clone()));
     Some(first)
 }
 

@@ -99,6 +99,7 @@ impl Subscription {
         }
         self.selection.iter_mut().for_each(|it| it.forget_retries());
         self.entries.unmask();
+        self.entries.forget_chunks(&mut self.memory.leftovers);
         self.rewind(to);
     }
 

@@ -92,7 +92,10 @@ impl Subscription {
             entries,
             delayed,
             unselected,
-            deliverable: queued > unselected || drops || next.is_some_and(|next| next <= confirmed),
+            deliverable: queued > unselected
+                || drops
+                || self.entries.is_within_chunks()
+                || next.is_some_and(|next| next <= confirmed),
             unreadable: self.unreadable.filter(|at| !acks.is_acked(*at)),
             paused: next
                 .is_some_and(|next| next <= confirmed && next > self.memory.reads_through())

@@ -4,15 +4,21 @@
 //! types. The entry's cost in permits is computed once. The entry is added to the pending acks, the
 //! consumer is charged that cost, and the MESSAGE states the same number ([`super::permits`]).
 
+mod gathering;
 mod limits;
 mod order;
 mod outgoing;
 mod reading;
 mod skipping;
+mod transfers;
+
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+pub(crate) use self::gathering::Search;
 pub(crate) use self::outgoing::{MessageIdAndRetryCount, OutgoingEntry, prepare};
+pub(crate) use self::transfers::Transfer;
 use super::consumers::{Consumer, ConsumerSet};
 use super::content::{EntryContentKind, content};
 use super::delayed::{self, DelayedDeliveryConfig};
@@ -22,15 +28,13 @@ use super::permits::Permits;
 use super::selection::{choice, ordered_ids};
 use super::unacked::PerCoreUnackedCounter;
 use super::{Subscription, TopicLogView};
-use crate::base::chunk::Chunk;
 use crate::base::keys::{ConsumerKey, SubscriptionKey, TopicKey};
-use crate::base::lapses::DroppedGuaranteeReason;
 use crate::base::time::Now;
 use crate::commit::catch_up::STRIDE;
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::message::{DispatchedEntry, SessionMessage};
-use vela_log::{AckedId, CursorRole, Position};
+use vela_log::{AckedId, Position};
 
 /// Maximum number of entries that one subscription dispatches before yielding to other subscriptions.
 pub(super) const TURN_ENTRIES: usize = 4096;
@@ -74,10 +78,14 @@ fn acknowledge_hidden(log: &mut TopicLogView<'_>, sub: &mut Subscription, hidden
 enum EntryDispatchEligibility {
     /// The entry is to be delivered, if a consumer can take it.
     Open(EntryDispatchKeys, OutgoingEntry),
+    /// The entry is the last chunk of a message, which is to be delivered in its place.
+    Chunked(EntryDispatchKeys, OutgoingEntry),
     /// The entry is skipped.
     Passed,
     /// The entry cannot be read now, so the subscription waits.
     Waits,
+    /// The next pass begins with a search for the entry's other chunks.
+    Yields,
 }
 
 impl Subscription {
@@ -99,6 +107,8 @@ impl Subscription {
             log: &mut log,
             sub: self,
             hidden: Vec::new(),
+            discarded: Vec::new(),
+            wake_at: None,
             unreadable: 0,
             compacted: None,
             untouched: None,
@@ -110,6 +120,11 @@ impl Subscription {
         };
         let mut again = pass.dispatch(cx, now);
         let (mut hidden, unreadable) = (std::mem::take(&mut pass.hidden), pass.unreadable);
+        let (incomplete, wake_at) = (pass.discarded.len() as u32, pass.wake_at);
+        if incomplete > 0 {
+            hidden.append(&mut pass.discarded);
+            again |= self.unblock(cx, None);
+        }
         let trims = !hidden.is_empty();
         if trims {
             self.defer_hidden(&mut log, &mut hidden);
@@ -126,6 +141,8 @@ impl Subscription {
             again,
             trims,
             unreadable,
+            incomplete,
+            wake_at,
         }
     }
 }
@@ -139,6 +156,10 @@ pub(crate) struct DispatchOutcome {
     pub(crate) trims: bool,
     /// The number of damaged entries that were skipped.
     pub(crate) unreadable: u32,
+    /// The number of chunks that were acknowledged because their messages are incomplete.
+    pub(crate) incomplete: u32,
+    /// The time at which a pass has to look for abandoned chunked messages.
+    pub(crate) wake_at: Option<u64>,
 }
 
 /// One dispatch pass of one subscription.
@@ -148,6 +169,9 @@ struct DispatchContext<'a, 'l> {
     unacked: &'a mut PerCoreUnackedCounter,
     key: (TopicKey, SubscriptionKey),
     hidden: Vec<Position>,
+    /// The chunks of incomplete messages, which are acknowledged after the pass.
+    discarded: Vec<Position>,
+    wake_at: Option<u64>,
     unreadable: u32,
     /// The entry of the compacted view that is being dispatched ([`DispatchedEntrySource::Compacted`]), or
     /// `None` if it is acknowledged.
@@ -175,16 +199,20 @@ impl DispatchContext<'_, '_> {
             cx.work += delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
         }
         cx.work += VISIT_WORK;
+        let resumed = self.sub.entries.is_within_chunks();
+        let paused = resumed.then(|| self.resume_chunks(cx, now).break_value());
         let sub = &mut *self.sub;
         if sub.entries.keys().is_some() {
             let mark_delete = sub.acks(self.log.state).mark_delete();
             sub.entries
                 .begin_pass(&sub.consumers, mark_delete, &cx.settings);
         }
-        let more = match self.sub.selection {
-            None => self.dispatch_entries::<false>(cx, now),
-            Some(_) => self.dispatch_selected(cx, now),
+        let mut more = match (paused.flatten(), &self.sub.selection) {
+            (Some(yields), _) => yields,
+            (None, None) => self.dispatch_entries::<false>(cx, now),
+            (None, Some(_)) => self.dispatch_selected(cx, now),
         };
+        more |= self.sub.entries.chunks().is_some() && self.sweep(now);
         self.run.send(cx, &mut self.sub.consumers, now);
         cx.output
             .end_pass(self.key, if more { usize::MAX } else { self.kept });
@@ -230,7 +258,14 @@ impl DispatchContext<'_, '_> {
             }
             let (candidate, mut chosen) = match self.inspect(cx, position, source, now) {
                 EntryDispatchEligibility::Open(candidate, chosen) => (candidate, chosen),
+                EntryDispatchEligibility::Chunked(candidate, last) => {
+                    match self.dispatch_chunked::<SELECTS>(cx, candidate, last, source, now) {
+                        ControlFlow::Continue(()) => continue,
+                        ControlFlow::Break(yields) => return yields,
+                    }
+                }
                 EntryDispatchEligibility::Passed => continue,
+                EntryDispatchEligibility::Yields => return true,
                 EntryDispatchEligibility::Waits if SELECTS && self.evades(source) => continue,
                 EntryDispatchEligibility::Waits => return false,
             };
@@ -239,8 +274,7 @@ impl DispatchContext<'_, '_> {
                 continue;
             };
             match choice {
-                DispatchDecision::Send(to) if !self.admit(cx, to, &candidate, &mut chosen.data) => {
-                }
+                DispatchDecision::Send(to) if !self.admit(cx, to, &mut chosen.data) => {}
                 DispatchDecision::Send(consumer) => {
                     self.taken(position, source);
                     let label = self.label::<SELECTS>(position, consumer, &chosen);
@@ -250,16 +284,46 @@ impl DispatchContext<'_, '_> {
                             .release(self.sub.consumers[consumer].outlet, bytes);
                     }
                 }
-                DispatchDecision::Park(parking) => {
-                    if source != DispatchedEntrySource::Aside {
-                        self.taken(position, source);
-                    }
-                    self.sub.entries.park(&candidate, parking);
-                }
+                DispatchDecision::Park => self.park(&candidate, source),
                 DispatchDecision::Nobody => return false,
             }
         }
         true
+    }
+
+    /// Dispatches the message that ends with the chunk `last`. A break says whether the pass yields.
+    #[cold]
+    fn dispatch_chunked<const SELECTS: bool>(
+        &mut self,
+        cx: &mut EngineContext,
+        candidate: EntryDispatchKeys,
+        mut last: OutgoingEntry,
+        source: DispatchedEntrySource,
+        now: Now,
+    ) -> ControlFlow<bool> {
+        let at = candidate.position;
+        match self.choose::<SELECTS>(cx, &candidate, &mut last) {
+            None => self.pass_unselected(at, source),
+            Some(DispatchDecision::Park) => self.park(&candidate, source),
+            Some(DispatchDecision::Nobody) => return ControlFlow::Break(false),
+            Some(DispatchDecision::Send(to)) => {
+                self.taken(at, source);
+                let label = self.label::<SELECTS>(at, to, &last);
+                if self.hold(to, &candidate, &last, label.id).is_some()
+                    && self.begin_transfer(cx, (at, to), label.retries, now)
+                {
+                    return ControlFlow::Break(true);
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn park(&mut self, candidate: &EntryDispatchKeys, source: DispatchedEntrySource) {
+        if source != DispatchedEntrySource::Aside {
+            self.taken(candidate.position, source);
+        }
+        self.sub.entries.set_aside(candidate);
     }
 
     /// Records which messages of its batch a delivery has, and returns its message id.
@@ -303,26 +367,14 @@ impl DispatchContext<'_, '_> {
     }
 
     /// Charges an entry to the memory pool that all connections share for unwritten output. Returns `false` if the consumer must wait for
-    /// that memory or for permits.
+    /// that memory.
     #[inline(always)]
-    fn admit(
-        &mut self,
-        cx: &mut EngineContext,
-        index: ConsumerKey,
-        candidate: &EntryDispatchKeys,
-        data: &mut Bytes,
-    ) -> bool {
+    fn admit(&mut self, cx: &mut EngineContext, index: ConsumerKey, data: &mut Bytes) -> bool {
         let (consumer, who) = (&self.sub.consumers[index], (self.key.0, self.key.1, index));
-        if consumer.only_accepts_chunks() && candidate.chunk.is_none_or(Chunk::is_first) {
-            self.sub.consumers.end_chunk_overdraft(index);
-        } else if cx
-            .output
-            .admit(consumer.outlet, who, prepare(consumer, data))
-        {
+        if (cx.output).admit(consumer.outlet, who, prepare(consumer, data)) {
             return true;
-        } else {
-            self.sub.consumers.await_pool(index, true);
         }
+        self.sub.consumers.await_pool(index, true);
         // The read position does not advance, and acknowledged entries may lie between it and the cached range of unacknowledged entries,
         // so discard that range.
         self.untouched = None;
@@ -385,7 +437,6 @@ impl DispatchContext<'_, '_> {
         };
         let candidate = EntryDispatchKeys {
             position,
-            chunk: content.chunk,
             key_hash: content.key_hash,
         };
         let chosen = OutgoingEntry {
@@ -396,7 +447,13 @@ impl DispatchContext<'_, '_> {
             permits,
             ack_set,
         };
-        EntryDispatchEligibility::Open(candidate, chosen)
+        match content.chunk {
+            // Clients take no batch for a chunk.
+            Some(chunk) if !content.batch && !self.sub.reads_entries() => self
+                .gather((position, chunk), source, now)
+                .unwrap_or(EntryDispatchEligibility::Chunked(candidate, chosen)),
+            _ => EntryDispatchEligibility::Open(candidate, chosen),
+        }
     }
 
     #[inline]
@@ -431,7 +488,7 @@ impl DispatchContext<'_, '_> {
         (chosen, MessageIdAndRetryCount { id, retries }): (OutgoingEntry, MessageIdAndRetryCount),
         now: Now,
     ) -> bool {
-        let (position, count, permits) = (candidate.position, chosen.count, chosen.permits);
+        let (position, permits) = (candidate.position, chosen.permits);
         let tracks = self.sub.dispatcher.tracks_pending();
         let sub = &mut *self.sub;
         if !understands(&sub.consumers[index], chosen.batch) {
@@ -440,40 +497,20 @@ impl DispatchContext<'_, '_> {
             sub.disconnect(cx, index);
             // The entry goes to one of the remaining consumers.
             if tracks {
-                sub.entries.refuse(candidate);
+                sub.entries.set_aside(candidate);
             }
             return false;
         }
-        let mut unacked = 0;
-        if tracks {
-            let delivery = Delivery {
-                consumer: index,
-                permits,
-                batch: count,
-                is_part: id.is_excerpt(),
-            };
-            let Some(now) = sub.entries.hold(candidate, delivery) else {
-                return false;
-            };
-            unacked = now;
-        }
-        if let Some(chunk) = candidate.chunk
-            && note_chunk(sub, index, (position, chunk), now)
-        {
-            let who = format_args!("{} of {}", sub.name, self.log.state.name);
-            let reason = DroppedGuaranteeReason::ChunkedMessages;
-            cx.counters.lapses.report(reason, who, now);
-        }
+        let Some(unacked) = self.hold(index, candidate, &chosen, id) else {
+            return false;
+        };
+        let redelivery_count = self.redelivery_count(position, retries);
+        let sub = &mut *self.sub;
         sub.charge(index, permits, chosen.sent_count, chosen.data.len());
         let delivery = DispatchedEntry {
             position: id,
             partition: self.log.partition,
-            redelivery_count: match tracks && self.has_redeliveries {
-                true => {
-                    retries.saturating_add(sub.acks(self.log.state).redeliveries().get(position))
-                }
-                false => retries,
-            },
+            redelivery_count,
             ack_set: chosen.ack_set,
             epoch: sub.consumers[index].epoch.filter(|_| !tracks),
             permits: permits.get(),
@@ -481,24 +518,42 @@ impl DispatchContext<'_, '_> {
         };
         self.run.push(cx, &mut sub.consumers, index, delivery, now);
         if tracks {
-            limits::block_if_reached(sub, cx, index, candidate, unacked, now.ms);
+            limits::block_if_reached(sub, cx, index, position, unacked, now.ms);
             // The unacked count only rises here, so no subscription can become unblocked.
             self.unacked.update_unacked(cx, self.key, sub);
         }
         true
     }
-}
 
-/// Records that a chunk was sent. Returns `true` if another chunked message was forgotten for it.
-#[cold]
-fn note_chunk(sub: &mut Subscription, to: ConsumerKey, chunk: (Position, Chunk), now: Now) -> bool {
-    sub.consumers[to].sent_chunks.add(1, now.ms);
-    sub.consumers.note_chunk(to, chunk.1);
-    // A replicator acknowledges chunk by chunk, and a reader may acknowledge nothing.
-    let is_unit = sub.dispatcher.tracks_pending()
-        || sub.selection.is_some()
-        || (sub.role == CursorRole::Durable && !sub.reads_compacted());
-    is_unit && sub.entries.note_chunk(chunk, to, Some(now.ms))
+    /// Adds an entry to the pending acks, if the subscription has them. Returns the consumer's number
+    /// of unacknowledged messages, or `None` if the entry cannot be assigned to it.
+    #[inline(always)]
+    fn hold(
+        &mut self,
+        consumer: ConsumerKey,
+        candidate: &EntryDispatchKeys,
+        chosen: &OutgoingEntry,
+        id: Position,
+    ) -> Option<u64> {
+        if !self.sub.dispatcher.tracks_pending() {
+            return Some(0);
+        }
+        let delivery = Delivery {
+            consumer,
+            permits: chosen.permits,
+            batch: chosen.count,
+            is_part: id.is_excerpt(),
+        };
+        self.sub.entries.hold(candidate, delivery)
+    }
+
+    #[inline(always)]
+    fn redelivery_count(&self, at: Position, retries: u32) -> u32 {
+        match self.has_redeliveries {
+            true => retries.saturating_add(self.sub.acks(self.log.state).redeliveries().get(at)),
+            false => retries,
+        }
+    }
 }
 
 /// Consecutive deliveries to one consumer, which are already charged to it. They share one lookup

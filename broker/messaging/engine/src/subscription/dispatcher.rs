@@ -9,7 +9,6 @@ use super::entries::EntryTable;
 use super::key_shared::{self, KeySharedDispatcher};
 use super::single::SingleActiveDispatcher;
 use super::sticky::{HashSlotAssignmentError, HashSlotAssignmentMode, HashSlotAssignmentPolicy};
-use crate::base::chunk::Chunk;
 use crate::base::keys::ConsumerKey;
 use crate::context::settings::Settings;
 use crate::message::{OpenConsumer, SubType};
@@ -19,8 +18,6 @@ use vela_log::Position;
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct EntryDispatchKeys {
     pub(crate) position: Position,
-    /// Set if the entry is a chunk.
-    pub(crate) chunk: Option<Chunk>,
     /// The hash of the key; 0 if the dispatcher ignores keys.
     pub(crate) key_hash: u32,
 }
@@ -30,19 +27,10 @@ pub(crate) struct EntryDispatchKeys {
 pub(crate) enum DispatchDecision {
     /// The entry goes to this consumer.
     Send(ConsumerKey),
-    /// The entry waits for a consumer that cannot take it now, and dispatch continues with later entries.
-    Park(Parking),
+    /// The entry waits for the consumer of its key, and dispatch continues with later entries.
+    Park,
     /// No consumer can take the entry, so the subscription waits.
     Nobody,
-}
-
-/// Whom a parked entry waits for.
-#[derive(Copy, Clone, Eq, PartialEq, Debug)]
-pub(crate) enum Parking {
-    /// Whichever consumer gets its key.
-    Key,
-    /// The consumer that has the earlier chunks of its message.
-    Consumer(ConsumerKey),
 }
 
 /// The part of a subscription that depends on its type.
@@ -214,17 +202,7 @@ impl Dispatcher {
         let to = match (self, entries.keys()) {
             (Dispatcher::Single { single, .. }, _) => single.choose(consumers, settings),
             (_, Some(keys)) => return keys.choose(consumers, candidate),
-            // A chunk follows the earlier chunks of its message, regardless of the round robin.
-            (_, None) => match entries.bound_consumer(candidate.position, candidate.chunk) {
-                Some(owner) if consumers[owner].available() => Some(owner),
-                Some(owner)
-                    if (entries.chunks()).is_some_and(|it| it.may_park(candidate.position)) =>
-                {
-                    return DispatchDecision::Park(Parking::Consumer(owner));
-                }
-                Some(_) => None,
-                None => consumers.pick(settings.dispatcher_max_round_robin_batch_size),
-            },
+            (_, None) => consumers.pick(settings.dispatcher_max_round_robin_batch_size),
         };
         to.map_or(DispatchDecision::Nobody, DispatchDecision::Send)
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use super::consumers::{Consumer, ConsumerSet};
-use super::dispatcher::{DispatchDecision, EntryDispatchKeys, Parking};
+use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use super::entries::PendingAckEntry;
 use super::leftovers::DeferredDropQueue;
 use super::memory::POSITION_BYTES;
@@ -16,7 +16,6 @@ use super::sticky::{
     ConsumerIndex, DrainingHashStats, HashSlot, HashSlotAssignmentError, HashSlotAssignmentMode,
     HashSlotAssignmentPolicy, KeySharedDispatchDecision, KeyToConsumerRouter, StickyKeySelector,
 };
-use crate::base::chunk::Chunk;
 use crate::base::keys::{ConsumerKey, SlabKey};
 use crate::context::settings::Settings;
 use crate::message::KeySharedMeta;
@@ -216,7 +215,7 @@ impl KeySharedDispatcher {
             let to = self.keys.first_of_line(candidate.position);
             return match to.filter(|index| available(*index)) {
                 Some(index) => DispatchDecision::Send(consumer(index)),
-                None => DispatchDecision::Park(Parking::Key),
+                None => DispatchDecision::Park,
             };
         }
         let slot = self.slot(candidate);
@@ -224,19 +223,14 @@ impl KeySharedDispatcher {
             KeySharedDispatchDecision::To(index) if available(index) => {
                 DispatchDecision::Send(consumer(index))
             }
-            _ => DispatchDecision::Park(Parking::Key),
+            _ => DispatchDecision::Park,
         }
     }
 
     /// Records that a consumer holds an entry. False if another consumer holds entries of the key.
     #[inline(always)]
-    pub(crate) fn admit(
-        &mut self,
-        index: ConsumerKey,
-        slot: HashSlot,
-        chunk: Option<Chunk>,
-    ) -> bool {
-        let admitted = self.keys.admit(member(index), slot, chunk);
+    pub(crate) fn admit(&mut self, index: ConsumerKey, slot: HashSlot) -> bool {
+        let admitted = self.keys.admit(member(index), slot);
         self.keys.pass_turn();
         admitted
     }
@@ -373,7 +367,6 @@ mod tests {
     fn candidate(entry: i64, key_hash: u32) -> EntryDispatchKeys {
         EntryDispatchKeys {
             position: Position::new(1, entry),
-            chunk: None,
             key_hash,
         }
     }
@@ -390,7 +383,7 @@ mod tests {
         assert_eq!(stats.consumers[&c(0)].ranges, [(1, 65_535)]);
         for n in 0..100 {
             let slot = keys.slot(&candidate(n, n as u32 * 600));
-            assert!(keys.admit(c(0), slot, None));
+            assert!(keys.admit(c(0), slot));
         }
         keys.keys.join(1, "beta", &[]);
         let stats = keys.statistics();

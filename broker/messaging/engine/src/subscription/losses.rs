@@ -12,8 +12,6 @@ use std::collections::BTreeMap;
 use vela_log::{Position, TopicState};
 
 use super::Subscription;
-use super::dispatcher::EntryDispatchKeys;
-use super::entries::EntryTable;
 use super::memory::POSITION_BYTES;
 use super::redeliveries::RedeliveryCause;
 use crate::admin::diagnosis::{WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind};
@@ -100,35 +98,17 @@ impl PoisonEntryDetector {
             .retain(|key, it| it.entry != entry || (is_part && *key != consumer));
     }
 
-    /// Returns the entries of the first delivered message among `held` that is suspected of
-    /// crashing consumers. The consumer may have only prefetched the later ones.
-    fn first_message(&self, entries: &EntryTable, held: &[Position]) -> Vec<Position> {
+    /// Makes the next trial of the first delivered suspect among `held` twice as long as its consumer
+    /// has held it. The consumer may have only prefetched the later ones.
+    fn extend_trial(&mut self, held: &[Position], now_ms: u64) {
         let suspects = held
             .iter()
-            .filter_map(|at| Some((*at, self.suspects.get(at)?)));
-        let message = |at| {
-            entries
-                .chunks()
-                .and_then(|it| it.message_of(at))
-                .unwrap_or(at)
-        };
-        let Some((at, first)) = suspects.clone().min_by_key(|it| it.1.serial) else {
-            return Vec::new();
-        };
-        let belongs = |it: &(Position, &PoisonEntryDeliveryRecord)| {
-            it.1.serial == first.serial || message(it.0) == message(at)
-        };
-        suspects.filter(belongs).map(|it| it.0).collect()
-    }
-
-    /// Makes the next trial of a message twice as long as its consumer has held it.
-    fn extend_trial(&mut self, message: &[Position], now_ms: u64) {
-        for at in message {
-            if let Some(suspect) = self.suspects.get_mut(at).filter(|it| it.serial > 0) {
-                let periods = 2 * now_ms.saturating_sub(suspect.sent_ms) / TRIAL_MS;
-                let periods = periods.min(EXTENSION_MAX.into()) as u8;
-                suspect.extension = suspect.extension.max(periods);
-            }
+            .filter_map(|at| Some((self.suspects.get(at)?.serial, at)));
+        let first = suspects.min().filter(|it| it.0 > 0);
+        if let Some(suspect) = first.and_then(|it| self.suspects.get_mut(it.1)) {
+            let periods = 2 * now_ms.saturating_sub(suspect.sent_ms) / TRIAL_MS;
+            let periods = periods.min(EXTENSION_MAX.into()) as u8;
+            suspect.extension = suspect.extension.max(periods);
         }
     }
 
@@ -159,14 +139,11 @@ pub(crate) fn note(
     if !counts {
         return;
     }
-    let trial = losses.trials.remove(&consumer);
-    let message = losses.first_message(&sub.entries, &held);
-    let has_all_chunks = message == held && trial.is_some_and(|it| Some(&it.entry) == held.last());
-    if held.len() == 1 || has_all_chunks {
-        held.iter()
-            .for_each(|at| sub.uncounted.push(*at, RedeliveryCause::Of(consumer)));
+    losses.trials.remove(&consumer);
+    if held.len() == 1 {
+        sub.uncounted.push(first, RedeliveryCause::Of(consumer));
     }
-    losses.extend_trial(&message, now_ms);
+    losses.extend_trial(&held, now_ms);
     losses
         .trials
         .retain(|key, _| sub.consumers.find(*key).is_some());
@@ -187,28 +164,26 @@ pub(crate) fn note(
 pub(super) fn tries_suspect(
     sub: &mut Subscription,
     consumer: ConsumerKey,
-    entry: &EntryDispatchKeys,
+    entry: Position,
     now_ms: u64,
 ) -> bool {
     let Some(losses) = &mut sub.losses else {
         return false;
     };
-    let Some(suspect) = losses.suspects.get_mut(&entry.position) else {
+    let Some(suspect) = losses.suspects.get_mut(&entry) else {
         return false;
     };
     losses.deliveries += 1;
     (suspect.serial, suspect.sent_ms) = (losses.deliveries, now_ms);
-    let is_trial = entry.chunk.is_none_or(|it| it.is_last());
-    losses.trials.extend(is_trial.then_some((
-        consumer,
-        PoisonEntryProbeState {
-            entry: entry.position,
-            periods_left: 2 + suspect.extension,
-        },
-    )));
+    let periods_left = 2 + suspect.extension;
+    let trial = PoisonEntryProbeState {
+        entry,
+        periods_left,
+    };
+    losses.trials.insert(consumer, trial);
     // Force a memory measurement, because it also starts the timer that unblocks this consumer.
-    sub.memory.note(if is_trial { usize::MAX } else { 0 });
-    is_trial
+    sub.memory.note(usize::MAX);
+    true
 }
 
 #[inline]

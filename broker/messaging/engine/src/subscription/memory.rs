@@ -27,6 +27,9 @@ const LITTLE_BYTES: usize = 4 << 10;
 /// broker's memory reserve is used up and many subscriptions together [fill](is_crowded) its memory
 /// headroom.
 const LEAST_BYTES: usize = 512;
+/// Maximum memory for the unacknowledged chunks of a subscription, in bytes. A reader may acknowledge
+/// nothing.
+const CHUNK_BYTES_MAX: usize = 16 << 20;
 /// Number of unacknowledged entries at which a subscription stops dispatching while it is
 /// [throttled for lack of memory](is_slowed).
 const SMALL_WINDOW: usize = 16;
@@ -267,7 +270,6 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         awaits_mark: _,
         reader_acknowledges: _,
         awaits_acks: _,
-        whole_message: _,
         replicator: _,
     } = sub;
     let (in_flight, tables) = entries.bytes();
@@ -283,13 +285,17 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
     (in_flight, waiting)
 }
 
-/// Forgets the chunks of an Exclusive or Failover subscription that has too many. It does not depend
-/// on them, and a pause could keep it from completing a message.
+/// Forgets a subscription's chunks if it has too many. Dispatch finds them again in the log, and a
+/// pause could keep it from completing a message.
 fn shed_chunks(sub: &mut Subscription, account: &Account) {
-    if let Some(charges) = &sub.memory.charges
-        && !sub.dispatcher.tracks_pending()
-        && let (bytes, _) = sub.entries.bytes()
-        && is_too_much(account, Kind::Deliveries, &charges.deliveries, bytes)
+    if let Some((charges, chunks)) = sub.memory.charges.as_ref().zip(sub.entries.chunks())
+        && (chunks.bytes() > CHUNK_BYTES_MAX
+            || is_too_much(
+                account,
+                Kind::Deliveries,
+                &charges.deliveries,
+                chunks.bytes(),
+            ))
     {
         sub.entries.forget_chunks(&mut sub.memory.leftovers);
     }
@@ -308,7 +314,8 @@ pub(crate) fn measure(
     sub.selection
         .iter_mut()
         .for_each(|it| it.remove_through(passed));
-    sub.entries.forget_through(passed);
+    sub.entries
+        .forget_through(sub.view_position.unwrap_or(passed));
     let is_pressed = is_pressed(account) && sub.dispatcher.tracks_pending();
     if is_pressed {
         sub.entries.shrink_tables();
@@ -340,9 +347,7 @@ pub(crate) fn measure(
         }
     }
     let is_slowed = is_pressed && is_slowed(account, topic);
-    // Clients acknowledge no chunk before the last one, so the small window could stall them.
     if is_slowed
-        && sub.entries.chunks().is_none_or(|it| it.is_empty())
         && sub
             .entries
             .held()

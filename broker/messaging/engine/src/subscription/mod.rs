@@ -142,10 +142,6 @@ pub(crate) struct Subscription {
     /// Whether dispatch waits until the acknowledgments replicated from other clusters have been
     /// applied.
     pub(crate) awaits_acks: bool,
-    /// On a sealed segment of a scalable topic: the position of a backlog entry that can be
-    /// delivered, unlike the chunks of a message that the sealing cut off. Set to
-    /// [`Position::LATEST`] once a search for such an entry starts.
-    pub(crate) whole_message: Position,
     /// Tracks the entries that were pending at consumers whose connections were lost, to detect
     /// messages that crash consumers.
     pub(crate) losses: Option<Box<losses::PoisonEntryDetector>>,
@@ -191,7 +187,6 @@ impl Subscription {
             awaits_mark: false,
             reader_acknowledges: false,
             awaits_acks: false,
-            whole_message: Position::EARLIEST,
             losses: None,
             selection: None,
             has_ignored_selector: false,
@@ -217,6 +212,11 @@ impl Subscription {
     #[inline]
     pub(crate) fn is_replicator(&self) -> bool {
         self.replicator.is_some()
+    }
+
+    /// Whether the consumer gets chunks as they are stored, instead of whole messages.
+    fn reads_entries(&self) -> bool {
+        self.consumers.first().is_some_and(|it| it.reads_entries)
     }
 
     /// Whether consumers have selectors of their own, which divide batches among them.
@@ -275,7 +275,6 @@ impl Subscription {
             blocked: _,
             stopped: _,
             awaits_acks: _,
-            whole_message: _,
             losses: _,
             selection: _,
             has_ignored_selector: _,
@@ -299,15 +298,12 @@ impl Subscription {
     pub(crate) fn rewind(&mut self, mark_delete: Position) {
         self.read = self.view_position.unwrap_or(mark_delete);
         let leftovers = &mut self.memory.leftovers;
-        // A selector must know which chunks the present consumer has received.
-        let keeps_chunks = !self.dispatcher.tracks_pending() && self.selection.is_none();
-        self.entries.rewind(keeps_chunks, leftovers);
+        self.entries.rewind(leftovers);
         self.dispatcher.end_pass();
         self.selection
             .iter_mut()
             .for_each(|it| it.rewind(leftovers));
         self.uncounted = PendingRedeliveryCounts::default();
-        self.whole_message = Position::EARLIEST;
         self.blocked = false;
         if let Some(replicator) = &mut self.replicator {
             replicator.rewind();
@@ -394,7 +390,7 @@ impl Subscription {
     pub(crate) fn unblock(&mut self, cx: &EngineContext, consumer: Option<ConsumerKey>) -> bool {
         let limit = self.max_unacked_per_subscription(cx);
         let mut freed = false;
-        if self.blocked && (limit == 0 || self.entries.acknowledgeable(None) < (limit / 2).max(1)) {
+        if self.blocked && (limit == 0 || self.entries.held().unacked() < (limit / 2).max(1)) {
             self.blocked = false;
             freed = true;
         }
@@ -410,9 +406,7 @@ impl Subscription {
             None => self.consumers.blocked(),
         };
         for consumer in who {
-            let has_room = limit == 0
-                || self.entries.held().unacked_of(consumer) <= limit / 2
-                || self.entries.acknowledgeable(Some(consumer)) <= limit / 2;
+            let has_room = limit == 0 || self.entries.held().unacked_of(consumer) <= limit / 2;
             if has_room && !losses::holds_suspect(self, consumer) {
                 freed |= self.consumers.unblock(consumer);
             }
@@ -428,11 +422,15 @@ impl Subscription {
         if recall::is_in_progress(self) {
             return !self.resetting;
         }
-        if self.resetting || self.is_throttled() || !self.dispatcher.is_ready(&self.consumers) {
+        // Dispatch may be stopped at a damaged entry.
+        if self.resetting || self.is_throttled() || self.unreadable.is_some() {
             return false;
         }
-        if self.unreadable.is_some() {
-            // Dispatch may be stopped at a damaged entry.
+        if (self.entries.ready_transfers(&self.consumers).next()).is_some() {
+            return true;
+        }
+        let is_paused = self.entries.is_searching() && self.memory.holds_due();
+        if is_paused || !self.dispatcher.is_ready(&self.consumers) {
             return false;
         }
         let new = || {
@@ -472,6 +470,7 @@ impl Subscription {
         };
         if !self.dispatcher.tracks_pending()
             || !self.entries.delayed.is_empty()
+            || self.entries.has_forgotten_chunks()
             || acks.backlog(ledgers, self.read) == self.entries.held().entries_from(first) as u64
         {
             return Ok(());

@@ -13,6 +13,9 @@
 pub(crate) struct Permits(u32);
 
 impl Permits {
+    /// The cost of a chunk.
+    pub(crate) const ONE: Self = Permits(1);
+
     /// Returns the permits needed for an entry of `count` messages. Set bits in `ack_set` are
     /// unacknowledged messages; an empty set means all. Returns `None` if no message is left, in
     /// which case the entry is not delivered.

@@ -28,10 +28,11 @@ pub(super) fn request(sub: &mut Subscription, consumer: ConsumerKey, ids: Option
     };
     let is_divided = sub.is_divided();
     for id in ids {
-        sub.entries.take_back(id.stored(), consumer, |at, held| {
+        let at = sub.entries.message_of(id.stored());
+        if let Some(held) = sub.entries.take_back(at, consumer) {
             sub.uncounted.push(at, RedeliveryCause::Of(consumer));
             acquit(&mut sub.losses, is_divided, at, held);
-        });
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! queue. Only a conflict on the second acknowledgment keeps both from being committed, so a
 //! repeated ack conflicts even within one transaction (apache/pulsar#25107).
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use vela_log::transactions::{
@@ -14,7 +15,7 @@ use vela_log::transactions::{
 use vela_log::{self as log, CursorId, Position, TopicState};
 use vela_proto::ServerError;
 
-use super::ack::{MAX_WORDS, WIDE_SET, whole_entry};
+use super::ack::{MAX_WORDS, WIDE_SET};
 use super::entries::{EntryState, Released};
 use super::memory::{LowMemoryAckAdmissionPolicy, NO_ROOM};
 use super::redeliveries::RedeliveryCause;
@@ -161,11 +162,13 @@ pub(crate) fn reserve(
             _ => Ok(()),
         };
     }
-    let others = sub.other_chunks(ack.ids.iter().map(|it| it.0.position));
-    let is_free =
-        |at: &Position| !is_gone(sub, log, *at) && sub.unreserved(log.state, *at).is_none();
-    let others = Vec::from_iter(others.filter(is_free).map(|at| (whole_entry(at), 0)));
-    let ids = ack.ids.iter().chain(&others);
+    let mut ids = Cow::Borrowed(ack.ids.as_slice());
+    if sub.entries.chunks().is_some() {
+        let is_free = |at| !is_gone(sub, log, at) && sub.unreserved(log.state, at).is_none();
+        let add = |at| is_free(at).then(|| (AckedId::whole(at), 0));
+        sub.name_all_chunks(log.state, ids.to_mut(), |it| &it.0, add);
+    }
+    let ids = ids.iter();
     check_room(sub, cx, log, txn, ids.clone().map(|it| &it.0))?;
     let mut wanted = BTreeMap::<Position, PendingTxnAck>::new();
     for (id, claimed_size) in ids {
@@ -384,7 +387,7 @@ pub(crate) fn commit(
     }
     let mut singly = Vec::new();
     if let Some(id) = &held.through {
-        sub.ack_through(cx, log, (id, id.position), now, &mut singly);
+        sub.ack_through(cx, log, (id, id.position), &mut singly);
     }
     if sub.mark_delete(log.state) > before {
         sub.release_passed(log, now);
@@ -417,7 +420,11 @@ pub(crate) fn give_back(
     held: &TxnPendingAcks,
 ) {
     let is_due = |at: &Position| {
-        *at <= sub.read && !sub.acks(state).is_acked(*at) && state.ledgers.contains(*at)
+        let is_inner = sub.entries.chunks().is_some_and(|it| it.is_inner(*at));
+        *at <= sub.read
+            && !is_inner
+            && !sub.acks(state).is_acked(*at)
+            && state.ledgers.contains(*at)
     };
     let due: Vec<_> = held.entries.iter().filter(|(at, _)| is_due(at)).collect();
     if !sub.dispatcher.tracks_pending() {
@@ -440,7 +447,7 @@ pub(crate) fn give_back(
         let holders = sub.entries.held().holders(*at).map(|it| it.owner);
         let holders = Vec::from_iter(holders.filter(|it| !is_unaffected(*it)));
         for holder in &holders {
-            sub.entries.take_back(*at, *holder, |_, _| {});
+            sub.entries.take_back(*at, *holder);
         }
         if holders.is_empty() {
             sub.entries.give_back(*at);

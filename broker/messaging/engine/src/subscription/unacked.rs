@@ -47,9 +47,9 @@ impl PerCoreUnackedCounter {
         let share = (limit as f64 * fraction) as u64;
         sub.stopped = self.over
             && if sub.stopped {
-                sub.entries.acknowledgeable(None) >= (share / 2).max(1)
+                sub.entries.held().unacked() >= (share / 2).max(1)
             } else {
-                sub.entries.acknowledgeable(None) > share
+                sub.entries.held().unacked() > share
             };
         if sub.stopped {
             self.blocked.insert(key);

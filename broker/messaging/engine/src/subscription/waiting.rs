@@ -34,7 +34,10 @@ impl UndeliveredEntryCounts {
         let unwanted = unselected.filter(|it| it.heads(passed, |_| true).is_none());
         let mut delayed = 0;
         if !sub.entries.delayed.is_empty() {
-            let others = queued + sub.entries.held().entries_from(first) + reserved(sub, state)
+            let others = queued
+                + sub.entries.held().entries_from(first)
+                + reserved(sub, state)
+                + gathered(sub, state)
                 - held_and_queued(sub, first);
             let read = acks.backlog(&state.ledgers, sub.read);
             delayed = read.saturating_sub(others as u64);
@@ -45,6 +48,14 @@ impl UndeliveredEntryCounts {
             unselected: unwanted.map_or(0, |it| it.entries().len_after(passed) as u64),
         }
     }
+}
+
+/// Counts the unacknowledged chunks up to the read position that only follow their last chunks.
+fn gathered(sub: &Subscription, state: &TopicState) -> usize {
+    let chunks = sub.entries.chunks().into_iter();
+    let read = chunks.flat_map(|it| it.through(sub.read));
+    read.filter(|at| sub.state_of(state, *at) == EntryState::Gathered)
+        .count()
 }
 
 /// Counts the batches at or after `first` that are partly pending at a consumer and partly queued.

@@ -338,6 +338,7 @@ impl Topic {
             TopicTimerAction::Mark(sub) => segment::review_mark(self, cx, sub),
             TopicTimerAction::Withheld => produce::terminate::review_withheld(self, cx),
             TopicTimerAction::Trials(sub) => self.on_trial_timer(cx, sub),
+            TopicTimerAction::Chunks => self.mark_dirty(cx.dirty),
             TopicTimerAction::Orphan(sub) => self.on_orphan_timer(cx, sub),
         }
     }

@@ -20,8 +20,10 @@ use super::ledgers::NO_LEDGER_ID;
 use super::produce::dedup::DUPLICATE;
 use super::produce::rate;
 use super::{Topic, TopicContext, discards};
+use crate::base::chunk::Chunk;
 use crate::base::discards::Discard;
 use crate::base::keys::{ConsumerKey, ProducerKey};
+use crate::base::lapses::DroppedGuaranteeReason;
 use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::message::{DispatchedEntry, PublishReceipt, PublishRequest, SessionMessage};
@@ -155,7 +157,6 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, id: Positi
     let key_hash = messages.key_hash;
     let candidate = EntryDispatchKeys {
         position: UNTRACKED,
-        chunk: messages.chunk,
         key_hash,
     };
     let (mut data, dropped) = (None, cx.counters.messages_dropped);
@@ -184,7 +185,14 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, id: Positi
                 permits,
                 ack_set,
             };
-            open = deliver(sub, cx, &candidate, (chosen, is_kept), (id, partition), now);
+            open = deliver(
+                sub,
+                cx,
+                (&candidate, messages.chunk.filter(|_| !batch)),
+                (chosen, is_kept),
+                (id, partition),
+                now,
+            );
         }
     }
     discards::count(
@@ -199,14 +207,17 @@ fn dispatch(topic: &mut Topic, cx: &mut EngineContext, frame: &Frame, id: Positi
 fn deliver(
     sub: &mut Subscription,
     cx: &mut EngineContext,
-    candidate: &EntryDispatchKeys,
+    (candidate, chunk): (&EntryDispatchKeys, Option<Chunk>),
     (mut chosen, is_kept): (OutgoingEntry, bool),
     (position, partition): (Position, i32),
     now: Now,
 ) -> Option<Vec<i64>> {
     let open = chosen.permits.get();
-    let readable =
-        choose(sub, cx, candidate, &mut chosen).filter(|it| sub.can_read(cx, *it, chosen.batch));
+    let receiver = match chunk.and_then(|it| sub.entries.bound_consumer(it)) {
+        Some(owner) => Some(owner).filter(|it| sub.consumers[*it].available()),
+        None => choose(sub, cx, candidate, &mut chosen),
+    };
+    let readable = receiver.filter(|it| sub.can_read(cx, *it, chosen.batch));
     let admitted = readable.filter(|index| {
         let consumer = &sub.consumers[*index];
         is_kept
@@ -222,8 +233,11 @@ fn deliver(
         }
         return None;
     };
-    if let (Dispatcher::Shared, Some(chunk)) = (&sub.dispatcher, candidate.chunk) {
-        sub.entries.note_chunk((UNTRACKED, chunk), consumer, None);
+    if let (Dispatcher::Shared, Some(chunk)) = (&sub.dispatcher, chunk)
+        && sub.entries.bind(chunk, consumer)
+    {
+        let (reason, who) = (DroppedGuaranteeReason::ChunkedMessages, &sub.name);
+        (cx.counters.lapses).report(reason, format_args!("{who}"), now);
     }
     let (mut permits, mut count) = (chosen.permits, chosen.sent_count);
     if let Some(replicator) = &mut sub.replicator {
@@ -268,7 +282,7 @@ fn choose(
     };
     match choice {
         DispatchDecision::Send(consumer) => Some(consumer),
-        DispatchDecision::Park(_) | DispatchDecision::Nobody => None,
+        DispatchDecision::Park | DispatchDecision::Nobody => None,
     }
 }
 

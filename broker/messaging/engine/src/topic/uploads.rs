@@ -4,11 +4,13 @@
 use vela_log::Position;
 
 use super::Topic;
-use crate::base::chunk::{ABANDONED_MS, Chunk};
+use crate::base::chunk::Chunk;
 use crate::base::keys::ProducerKey;
 
 /// Maximum number of uploads that are tracked per producer. Further ones extend the newest.
 const UPLOADS_MAX: usize = 4;
+/// Time after its first chunk for which an upload holds cursors back, in milliseconds.
+const UPLOAD_MS: u64 = 60_000;
 
 /// The entries from a message's first chunk to its last.
 #[derive(Debug)]
@@ -44,7 +46,7 @@ pub(super) fn note(topic: &mut Topic, key: ProducerKey, at: Position, data: &[u8
         uploads.push(Upload {
             first: merged.flatten().map_or(at, |it| it.first),
             last: Position::LATEST,
-            until_ms: now_ms + ABANDONED_MS,
+            until_ms: now_ms + UPLOAD_MS,
         });
     }
 }

@@ -73,3 +73,31 @@ fn a_batch_that_stays_unopened_is_reported_once() {
         );
     }
 }
+
+#[test]
+fn a_reader_that_starts_within_a_compacted_chunked_message_gets_all_of_it() {
+    let mut table = Table::of("");
+    let chunk = |table: &mut Table, index| {
+        let metadata = MessageMetadata {
+            partition_key: Some("large".into()),
+            ..crate::jobs::chunk("u", index, 3)
+        };
+        table.send(metadata, index.to_string().as_bytes());
+    };
+    for (index, between) in [(0, "a=1"), (1, "b=1")] {
+        chunk(&mut table, index);
+        table.publish(between);
+    }
+    table.compact();
+    let start = table.read(None).pop().map(|it| say::id(it.0, it.1));
+    for is_compacted in [false, true] {
+        table.crash(|_, _| TornWrite::All);
+        match is_compacted {
+            false => chunk(&mut table, 2),
+            true => table.compact(),
+        }
+        table.subscribe(false, start.clone());
+        assert_eq!(table.texts(), ["b=1", "0", "1", "2"]);
+        table.close();
+    }
+}

@@ -430,7 +430,15 @@ fn a_chunked_message_that_is_given_up_while_incomplete_stays_in_its_source() {
             ScriptedClient::producing(world, 0, TOPIC).send_metadata(world, chunk, b"chunk");
             publish(regions, TOPIC, &["other"]);
             regions.crash(1, |_, _| TornWrite::All);
-            work(regions, 1, |_| is_given_up || n == 2);
+            if is_given_up && n == 0 {
+                let world = regions.world(1);
+                world.configure(|it| it.keep_alive_interval_seconds = 0);
+                let mut client = ScriptedClient::connect(world, 0);
+                client.consume(world, TOPIC, "r", true, 1, 100);
+                regions.pass(620_000, 10_000);
+                client.close_consumer(regions.world(1), 1);
+            }
+            work(regions, 1, |_| true);
             if trims {
                 // The next entry closes the ledger, which is then deleted.
                 publish(regions, TOPIC, &["other"]);
@@ -446,7 +454,7 @@ fn a_chunked_message_that_is_given_up_while_incomplete_stays_in_its_source() {
 }
 
 #[test]
-fn chunks_that_another_subscription_takes_early_do_not_hold_acknowledgments_back() {
+fn the_acknowledgments_of_a_slowly_replicated_chunked_message_reach_its_source() {
     for has_selector in [false, true] {
         let regions = &mut two_regions();
         create(regions, 0, Position::EARLIEST);
@@ -490,10 +498,7 @@ fn chunks_that_another_subscription_takes_early_do_not_hold_acknowledgments_back
         );
         let world = regions.world(0);
         clients[0].consume(world, TOPIC, "audit", true, 1, 100);
-        assert_eq!(
-            clients[0].messages(world).len(),
-            if has_selector { 0 } else { 3 }
-        );
+        assert!(clients[0].messages(world).is_empty());
     }
 }
 

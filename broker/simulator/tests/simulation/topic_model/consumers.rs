@@ -29,8 +29,6 @@ struct Visit {
 impl Run {
     fn visit(&mut self, region: usize, subscribe: CommandSubscribe) -> Visit {
         let log = subscribe.topic.clone();
-        // The time of a seek may fall between the chunks of a message.
-        let is_seek = subscribe.initial_position.is_none() && subscribe.start_message_id.is_some();
         let mut batches = BTreeMap::new();
         let world = self.site.world(region);
         let mut client = ScriptedClient::connect(world, self.rng.below(2) as _);
@@ -70,9 +68,7 @@ impl Run {
                 );
                 continue;
             }
-            if metadata.chunk_id() + 1 < chunks
-                || ((is_seek || self.model.may_be_cut(region, id)) && count < chunks)
-            {
+            if metadata.chunk_id() + 1 < chunks {
                 continue;
             }
             let schema = metadata.schema_version.map(|version| {
@@ -130,19 +126,10 @@ impl Run {
             shared == SubType::KeyShared,
         );
         for (log, is_cumulative, mut visit) in visits {
-            // The other chunks of a message may still come.
-            let takes_parts = self.is_finishing;
-            let is_whole = visit.entries.keys().all(|id| visit.got.contains(id));
-            visit.entries.retain(|id, _| {
-                (takes_parts || visit.got.contains(id)) && self.rng.below(100) < percent
-            });
-            if self.acknowledge(
-                region,
-                &log,
-                &mut visit,
-                is_cumulative && is_whole,
-                percent < 100,
-            ) {
+            visit
+                .entries
+                .retain(|id, _| visit.got.contains(id) && self.rng.below(100) < percent);
+            if self.acknowledge(region, &log, &mut visit, is_cumulative, percent < 100) {
                 let done = visit.entries.keys().filter(|id| visit.got.contains(id));
                 let done = done.flat_map(|id| {
                     visit

@@ -183,15 +183,6 @@ impl Model {
         }
     }
 
-    /// Returns whether a chunked message may be incomplete in a region. Only a quota, or the loss
-    /// of a region during replication, can remove some of its chunks.
-    pub(super) fn may_be_cut(&self, region: usize, id: Id) -> bool {
-        id < self.regions[region].first
-            || self
-                .evicting
-                .is_some_and(|it| it == region || it == self.messages[id].region)
-    }
-
     pub(super) fn check_content(&self, id: Id, chunks: i32, bytes: usize, schema: Option<&String>) {
         let it = &self.messages[id];
         assert_ne!(

@@ -50,6 +50,9 @@ fn of(sub: &Subscription, queue: &DelayedEntryQueue, state: &TopicState) -> Opti
     for queue in [Queue::Returned, Queue::Parked, Queue::Unselected] {
         list(&mut sub.entries.queued(queue));
     }
+    if let Some(chunks) = sub.entries.chunks() {
+        list(&mut chunks.through(sub.read));
+    }
     if let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) {
         list(&mut transactions.participant.reserved_entries(cursor));
     }

@@ -30,7 +30,7 @@ impl EntryTable {
             keys.audit(self.held.pending_entries())?;
         }
         if let Some(chunks) = self.chunks() {
-            chunks.audit(|at, consumer| self.held.held_by(at, consumer).is_some())?;
+            chunks.audit(|at| self.held.get(at).is_some())?;
         }
         // After a transaction abort, a delayed entry is also returned until dispatch has read its
         // delivery time.

@@ -1,350 +1,306 @@
-//! The chunked messages that a subscription has sent, so that it can treat each as one unit.
+//! The chunks that a subscription has read and not acknowledged.
 //!
-//! All chunks of a message go to one consumer, which reassembles them. Clients often name only the
-//! last chunk when they acknowledge or reject a message, so the broker finds the others.
+//! A message's last chunk stands for it in every state. The others, its *inner* chunks, only wait
+//! here until that one is acknowledged. The table is a cache: what it lacks is searched in the log.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use vela_log::Position;
 
-use crate::base::chunk::Chunk;
-use crate::base::keys::ConsumerKey;
+use crate::base::chunk::{Assembly, Chunk, Progress, Uuid};
+use crate::subscription::leftovers::DeferredDropQueue;
 use crate::subscription::memory::POSITION_BYTES;
 
-/// Maximum number of incomplete chunked messages per subscription that are bound to a consumer.
-/// Beyond this limit the oldest binding is dropped, so that a producer that died mid-message does
-/// not leave one forever.
-const MAX_BOUND: usize = 1024;
-/// Maximum number of chunks per subscription that wait for their consumer. Dispatch stops at this
-/// limit.
-const MAX_PARKED: usize = 1024;
+/// Time for which a subscription waits for the next chunk of an incomplete message, in milliseconds.
+const ABANDONED_MS: u64 = 600_000;
 
-/// A message whose consumer has not received the last chunk.
-#[derive(Debug)]
-struct Binding {
-    /// The identity of the message: the position of the first of its chunks that was sent.
-    message: Position,
-    /// The chunk at that position.
-    begin: Chunk,
-    consumer: ConsumerKey,
+#[derive(Copy, Clone, Debug)]
+struct InnerChunk {
+    chunk: Chunk,
+    read_ms: u64,
+    /// The last chunk of its message, once dispatch has read that.
+    last: Option<Position>,
 }
 
-/// An unacknowledged chunk that was sent.
-#[derive(Copy, Clone, Debug)]
-struct SentChunk {
-    message: Position,
-    is_last: bool,
-    sent_ms: u64,
-    /// The consumer that holds the chunk, unless the chunk completes its message. Such a chunk does
-    /// not count as an unacknowledged message.
-    exempt_at: Option<ConsumerKey>,
+/// The inner chunks of a complete message.
+#[derive(Clone, Debug)]
+pub(crate) struct Message {
+    /// Those that a consumer needs, in order.
+    pub(crate) parts: Arc<[Position]>,
+    /// Those that a resend has stored twice.
+    copies: Box<[Position]>,
+}
+
+impl Message {
+    fn members(&self) -> impl Iterator<Item = Position> {
+        self.parts.iter().chain(&self.copies).copied()
+    }
+
+    fn bytes(&self) -> usize {
+        2 * POSITION_BYTES + size_of_val(&*self.parts) + size_of_val(&*self.copies)
+    }
+}
+
+/// The progress of finding abandoned messages. A message is abandoned if nothing that the topic
+/// stores within [`ABANDONED_MS`] of reading its latest chunk continues it.
+#[derive(Copy, Clone, Default, Debug)]
+enum Sweep {
+    #[default]
+    Idle,
+    /// The chunks that were read by this time are waiting.
+    Waiting(u64),
+    /// The wait is over, and dispatch has to reach what was then the end of the topic.
+    Reading(u64, Position),
 }
 
 #[derive(Default, Debug)]
-pub(crate) struct SentChunks {
-    /// Ordered by their most recently sent chunk; at most [`MAX_BOUND`].
-    bound: VecDeque<Binding>,
-    /// The chunks that wait for their consumer; at most [`MAX_PARKED`].
-    pub(super) parked: BTreeMap<Position, ConsumerKey>,
-    chunks: BTreeMap<Position, SentChunk>,
-    /// The keys of `chunks`, each after its message.
-    members: BTreeSet<(Position, Position)>,
-    /// The number of exempt chunks of each consumer, and of all.
-    exempt: (BTreeMap<ConsumerKey, u64>, u64),
+pub(crate) struct ChunkTable {
+    inner: BTreeMap<Position, InnerChunk>,
+    /// The inner chunks that a later chunk can continue.
+    open: BTreeSet<(Uuid, Position)>,
+    /// By their last chunks.
+    messages: BTreeMap<Position, Message>,
+    message_bytes: usize,
+    /// The message that was completed most recently.
+    newest: Option<Position>,
+    sweep: Sweep,
+    /// Whether chunks were dropped to free memory, since dispatch last began at the cursor.
+    pub(super) has_forgotten: bool,
 }
 
-impl SentChunks {
-    /// Returns the index of the incomplete message that a chunk continues.
-    fn find(&self, at: Position, chunk: Chunk) -> Option<usize> {
-        let all = self.bound.iter().enumerate();
-        all.filter(|(_, it)| it.message <= at && chunk.continues(it.begin))
-            .max_by_key(|(_, it)| it.message)
-            .map(|(index, _)| index)
+impl ChunkTable {
+    pub(super) fn insert(&mut self, at: Position, chunk: Chunk, read_ms: u64) {
+        self.inner.entry(at).or_insert_with(|| {
+            self.open.insert((chunk.uuid, at));
+            InnerChunk {
+                chunk,
+                read_ms,
+                last: None,
+            }
+        });
     }
 
-    /// Returns the consumer that received the earlier chunks of a message.
-    pub(crate) fn consumer_of(&self, at: Position, chunk: Chunk) -> Option<ConsumerKey> {
-        Some(self.bound.get(self.find(at, chunk)?)?.consumer)
+    /// Returns the message that ends at `at`, if the table has all its chunks.
+    pub(super) fn assemble(&self, at: Position, last: Chunk) -> Option<Assembly> {
+        let mut assembly = Assembly::new(last);
+        let earlier = self.open_before(last.uuid, at).rev();
+        let chunks = earlier.filter_map(|at| Some((at, self.inner.get(&at)?.chunk)));
+        let mut steps = chunks.map(|(at, chunk)| assembly.offer(at, chunk));
+        let outcome = steps.find(|it| *it != Progress::Incomplete);
+        drop(steps);
+        (outcome == Some(Progress::Complete)).then_some(assembly)
     }
 
-    pub(crate) fn may_park(&self, at: Position) -> bool {
-        self.parked.len() < MAX_PARKED || self.parked.contains_key(&at)
+    fn open_before(&self, uuid: Uuid, at: Position) -> impl DoubleEndedIterator<Item = Position> {
+        let range = self.open.range((uuid, Position::EARLIEST)..(uuid, at));
+        range.map(|it| it.1)
     }
 
-    /// Binds the message of a chunk to the consumer that receives it. Returns the message's identity
-    /// and first sent chunk, and whether another message was forgotten to make space.
-    pub(super) fn bind(
-        &mut self,
-        at: Position,
-        chunk: Chunk,
-        consumer: ConsumerKey,
-    ) -> ((Position, Chunk), bool) {
-        let earlier = self.find(at, chunk).and_then(|it| self.bound.remove(it));
-        let earlier = earlier.filter(|it| it.consumer == consumer);
-        let (message, begin) = earlier.map_or((at, chunk), |it| (it.message, it.begin));
-        self.bound
-            .retain(|it| (it.message, it.begin) != (message, begin));
-        let is_full = !chunk.is_last() && self.bound.len() >= MAX_BOUND;
-        if is_full {
-            self.bound.pop_front();
+    /// Records the message that ends at `at`. No later chunk continues an earlier one with its uuid.
+    pub(super) fn complete(&mut self, at: Position, assembly: Assembly) {
+        for earlier in Vec::from_iter(self.open_before(assembly.uuid, at)) {
+            self.open.remove(&(assembly.uuid, earlier));
         }
-        self.bound.extend((!chunk.is_last()).then_some(Binding {
-            message,
-            begin,
-            consumer,
-        }));
-        ((message, begin), is_full)
-    }
-
-    /// Records a sent chunk of the message that [`Self::bind`] has returned.
-    pub(super) fn insert(
-        &mut self,
-        (at, chunk): (Position, Chunk),
-        (message, begin): (Position, Chunk),
-        holder: Option<ConsumerKey>,
-        sent_ms: u64,
-    ) {
-        self.remove(at);
-        let is_last = chunk.is_last();
-        let exempt_at = holder.filter(|_| !(is_last && begin.is_first()));
-        if let Some(consumer) = exempt_at {
-            *self.exempt.0.entry(consumer).or_default() += 1;
-            self.exempt.1 += 1;
-        }
-        let sent = SentChunk {
-            message,
-            is_last,
-            sent_ms,
-            exempt_at,
+        let message = Message {
+            parts: assembly.parts.into_iter().rev().collect(),
+            copies: assembly.copies.into(),
         };
-        self.chunks.insert(at, sent);
-        self.members.insert((message, at));
-    }
-
-    /// Records that no consumer holds a chunk any longer.
-    pub(super) fn release(&mut self, at: Position) {
-        if let Some(consumer) = self.chunks.get_mut(&at).and_then(|it| it.exempt_at.take()) {
-            self.exempt.1 -= 1;
-            let count = self.exempt.0.remove(&consumer).filter(|it| *it > 1);
-            self.exempt.0.extend(count.map(|it| (consumer, it - 1)));
+        for member in message.members() {
+            self.inner.entry(member).and_modify(|it| it.last = Some(at));
         }
+        self.newest = Some(at);
+        self.message_bytes += message.bytes();
+        self.message_bytes -= self.messages.insert(at, message).map_or(0, |it| it.bytes());
     }
 
-    fn remove(&mut self, at: Position) {
-        self.release(at);
-        if let Some(sent) = self.chunks.remove(&at) {
-            self.members.remove(&(sent.message, at));
-        }
-    }
-
-    /// Forgets the acknowledged chunks `first..=last`.
+    /// Forgets the acknowledged entries `first..=last`.
     pub(super) fn remove_range(&mut self, first: Position, last: Position) {
-        while let Some((&at, _)) = self.chunks.range(first..=last).next() {
-            self.remove(at);
+        for (at, it) in self.inner.extract_if(first..=last, |_, _| true) {
+            self.open.remove(&(it.chunk.uuid, at));
+        }
+        for (_, message) in self.messages.extract_if(first..=last, |_, _| true) {
+            self.message_bytes -= message.bytes();
         }
     }
 
-    /// Ends the binding of a message whose earliest chunk is to be sent again. Returns its consumer.
-    pub(super) fn unbind(&mut self, at: Position) -> Option<ConsumerKey> {
-        self.siblings(at).next().filter(|it| *it == at)?;
-        let message = self.message_of(at)?;
-        let index = self.bound.iter().position(|it| it.message == message)?;
-        Some(self.bound.remove(index)?.consumer)
+    pub(crate) fn message(&self, last: Position) -> Option<&Message> {
+        self.messages.get(&last)
     }
 
-    pub(super) fn unbind_all(&mut self, consumer: ConsumerKey) {
-        self.bound.retain(|it| it.consumer != consumer);
+    /// Returns the inner chunks of the message that ends at `last`, with their copies.
+    pub(crate) fn members(&self, last: Position) -> impl Iterator<Item = Position> {
+        self.message(last).into_iter().flat_map(Message::members)
     }
 
-    pub(super) fn clear_bindings(&mut self) {
-        self.bound = VecDeque::new();
+    /// Returns whether `at` is an inner chunk of a message that is not acknowledged.
+    pub(crate) fn is_inner(&self, at: Position) -> bool {
+        let is_open = |it: &InnerChunk| it.last.is_none_or(|it| self.messages.contains_key(&it));
+        self.inner.get(&at).is_some_and(is_open)
     }
 
-    /// Returns the identity of a sent chunk's message.
-    pub(crate) fn message_of(&self, at: Position) -> Option<Position> {
-        Some(self.chunks.get(&at)?.message)
+    pub(super) fn contains(&self, at: Position) -> bool {
+        self.inner.contains_key(&at)
     }
 
-    /// Returns the sent and unacknowledged chunks of the message that has the chunk `at`.
-    pub(super) fn siblings(&self, at: Position) -> impl DoubleEndedIterator<Item = Position> {
-        let message = self.message_of(at).into_iter();
-        message.flat_map(|it| {
-            let members = self.members.range((it, it)..=(it, Position::LATEST));
-            members.map(|member| member.1)
-        })
+    /// Returns the entry that stands for the message of `at`.
+    pub(crate) fn last_of(&self, at: Position) -> Position {
+        self.inner.get(&at).and_then(|it| it.last).unwrap_or(at)
     }
 
-    /// Returns the first and the last of the [siblings](Self::siblings).
-    pub(super) fn ends(&self, at: Position) -> impl Iterator<Item = Position> + use<> {
-        let ends = [self.siblings(at).next(), self.siblings(at).next_back()];
-        ends.into_iter().flatten()
+    /// Returns whether `at` is an inner chunk of a message that is incomplete, or ends after `end`.
+    pub(crate) fn ends_after(&self, at: Position, end: Position) -> bool {
+        (self.inner.get(&at)).is_some_and(|it| it.last.is_none_or(|last| last > end))
     }
 
-    /// Returns the other chunks of a message, if `at` is its last.
-    pub(crate) fn before_last(&self, at: Position) -> impl Iterator<Item = Position> {
-        let is_last = self.chunks.get(&at).is_some_and(|it| it.is_last);
-        self.siblings(at).take_while(move |it| is_last && *it < at)
-    }
-
-    /// Returns the latest sent chunk of the message that has the chunk `at`.
-    fn latest(&self, at: Position) -> Option<(Position, &SentChunk)> {
-        let latest = self.siblings(at).next_back()?;
-        Some((latest, self.chunks.get(&latest)?))
-    }
-
-    /// Returns whether `at` is a chunk of a message whose last chunk has not been sent.
-    pub(crate) fn is_incomplete(&self, at: Position) -> bool {
-        self.latest(at).is_some_and(|it| !it.1.is_last)
-    }
-
-    /// Returns whether `at` is a chunk of a message that the application receives after the entry
-    /// `named`. `may_follow` says whether the topic can have further chunks after one that was
-    /// sent at a given time.
-    pub(crate) fn ends_after(
-        &self,
-        at: Position,
-        named: Position,
-        may_follow: impl Fn(Position, u64) -> bool,
-    ) -> bool {
-        self.latest(at).is_some_and(|(latest, sent)| {
-            let is_later = match sent.is_last {
-                true => latest > named,
-                false => may_follow(latest, sent.sent_ms),
-            };
-            is_later && self.message_of(named) != Some(sent.message)
-        })
-    }
-
-    /// Returns the sent and unacknowledged chunks up to `last`.
+    /// Returns the inner chunks up to `last`, in order.
     pub(crate) fn through(&self, last: Position) -> impl Iterator<Item = Position> {
-        self.chunks.range(..=last).map(|it| *it.0)
+        self.inner.range(..=last).map(|it| *it.0)
     }
 
-    /// Returns how many pending chunks of a consumer, or of all, do not count as messages.
-    pub(super) fn exempt(&self, consumer: Option<ConsumerKey>) -> u64 {
-        consumer.map_or(self.exempt.1, |it| {
-            self.exempt.0.get(&it).copied().unwrap_or(0)
-        })
+    /// Begins or ends the wait for further chunks. Returns when a wait that begins will be over.
+    /// `end` is the topic's last entry.
+    pub(super) fn advance_sweep(&mut self, now_ms: u64, end: Position) -> Option<u64> {
+        match self.sweep {
+            Sweep::Idle if !self.inner.is_empty() => {
+                self.sweep = Sweep::Waiting(now_ms);
+                return Some(now_ms + ABANDONED_MS);
+            }
+            Sweep::Waiting(since) if now_ms >= since + ABANDONED_MS => {
+                self.sweep = Sweep::Reading(since, end);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Returns the entry up to which dispatch has to read before [`Self::take_abandoned`].
+    pub(crate) fn sweep_end(&self) -> Option<Position> {
+        match self.sweep {
+            Sweep::Reading(_, end) => Some(end),
+            Sweep::Idle | Sweep::Waiting(_) => None,
+        }
+    }
+
+    /// Returns at most `limit` chunks of messages that have got no further chunk during the wait, or,
+    /// with `is_final`, of all that are incomplete. Ends the sweep once there are none left.
+    pub(super) fn take_abandoned(&mut self, is_final: bool, limit: usize) -> Vec<Position> {
+        let since = match self.sweep {
+            Sweep::Reading(since, _) if !is_final => since,
+            _ => u64::MAX,
+        };
+        let is_unclaimed =
+            |it: &InnerChunk| it.last.is_none_or(|it| !self.messages.contains_key(&it));
+        let unclaimed = self.inner.iter().filter(|it| is_unclaimed(it.1));
+        let recent = unclaimed.clone().filter(|it| it.1.read_ms > since);
+        let continued = BTreeSet::from_iter(recent.map(|it| it.1.chunk.uuid));
+        let abandoned = unclaimed.filter(|it| !continued.contains(&it.1.chunk.uuid));
+        let abandoned = Vec::from_iter(abandoned.map(|it| *it.0).take(limit));
+        if abandoned.len() < limit && !is_final {
+            self.sweep = Sweep::Idle;
+        }
+        abandoned
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.chunks.is_empty()
+        self.inner.is_empty() && self.messages.is_empty() && !self.has_forgotten
     }
 
-    /// Returns the memory of the chunks and of the bindings, in bytes.
-    pub(super) fn bytes(&self) -> (usize, usize) {
-        (
-            (5 * self.chunks.len() + self.parked.len() + self.exempt.0.len()) * POSITION_BYTES,
-            self.bound.capacity() * size_of::<Binding>(),
-        )
+    pub(crate) fn bytes(&self) -> usize {
+        (3 * self.inner.len() + self.open.len()) * POSITION_BYTES + self.message_bytes
     }
 
-    pub(super) fn clear(&mut self, leftovers: &mut super::DeferredDropQueue) {
-        leftovers.take(&mut self.chunks);
-        leftovers.take(&mut self.members);
-        *self = SentChunks::default();
-    }
-
-    /// Checks that the exempt chunks are pending at their consumers, and are counted correctly.
-    pub(super) fn audit(
-        &self,
-        holds: impl Fn(Position, ConsumerKey) -> bool,
-    ) -> Result<(), String> {
-        let mut exempt = (BTreeMap::new(), 0);
-        for (at, sent) in &self.chunks {
-            if !self.members.contains(&(sent.message, *at))
-                || sent.exempt_at.is_some_and(|it| !holds(*at, it))
-            {
-                return Err(format!("the chunk {at} is {sent:?}"));
-            }
-            if let Some(consumer) = sent.exempt_at {
-                *exempt.0.entry(consumer).or_default() += 1;
-                exempt.1 += 1;
-            }
+    /// Drops all but the newest message, for which dispatch may just have searched.
+    pub(super) fn forget(&mut self, leftovers: &mut DeferredDropQueue) {
+        let newest = self.newest.and_then(|at| self.messages.remove_entry(&at));
+        self.clear(leftovers);
+        if let Some((at, message)) = newest {
+            (self.newest, self.message_bytes) = (Some(at), message.bytes());
+            self.messages.insert(at, message);
         }
-        match exempt == self.exempt && self.members.len() == self.chunks.len() {
+        self.has_forgotten = true;
+    }
+
+    pub(super) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
+        leftovers.take(&mut self.inner);
+        leftovers.take(&mut self.open);
+        leftovers.take(&mut self.messages);
+        *self = ChunkTable::default();
+    }
+
+    /// Checks the indexes, and that no consumer holds an inner chunk.
+    pub(super) fn audit(&self, is_held: impl Fn(Position) -> bool) -> Result<(), String> {
+        if let Some(at) = self.inner.keys().find(|at| is_held(**at)) {
+            return Err(format!("the inner chunk {at} is held"));
+        }
+        let is_listed = |(uuid, at): &(Uuid, Position)| {
+            (self.inner.get(at)).is_some_and(|it| it.chunk.uuid == *uuid && it.last.is_none())
+        };
+        let bytes: usize = self.messages.values().map(Message::bytes).sum();
+        match self.open.iter().all(is_listed) && bytes == self.message_bytes {
             true => Ok(()),
-            false => Err(format!("{exempt:?} chunks are exempt: {self:?}")),
+            false => Err(format!("the indexes disagree: {self:?}")),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::expect_used)]
-
-    use vela_codec::hot::MetadataView;
-
     use super::*;
-    use crate::base::keys::SlabKey;
-
-    fn c(place: u32) -> ConsumerKey {
-        ConsumerKey::new(place)
-    }
 
     fn at(entry: i64) -> Position {
         Position::new(1, entry)
     }
 
-    fn chunk(uuid: &str, id: i32, count: i32) -> Option<Chunk> {
-        Chunk::of(&MetadataView {
-            uuid: Some(uuid.as_bytes()),
-            chunk_id: Some(id),
-            num_chunks: Some(count),
-            ..MetadataView::default()
-        })
-    }
-
-    /// Sends chunk `id` of three, and returns the consumer that it was bound to before.
-    fn send(all: &mut SentChunks, entry: i64, uuid: &str, id: i32, to: u32) -> Option<ConsumerKey> {
-        let chunk = chunk(uuid, id, 3).expect("a chunk");
-        let before = all.consumer_of(at(entry), chunk);
-        let (message, _) = all.bind(at(entry), chunk, c(to));
-        all.insert((at(entry), chunk), message, Some(c(to)), 0);
-        assert_eq!(all.audit(|_, _| true), Ok(()));
-        before
-    }
-
-    #[test]
-    fn chunks_follow_the_first_until_the_last() {
-        let all = &mut SentChunks::default();
-        assert_eq!(send(all, 0, "a", 0, 1), None);
-        assert_eq!(send(all, 1, "b", 0, 2), None);
-        assert_eq!(send(all, 2, "b", 1, 2), Some(c(2)));
-        // A redelivered first chunk may go to another consumer, and the other chunks follow it.
-        assert_eq!(send(all, 0, "a", 0, 3), None);
-        assert_eq!(send(all, 3, "a", 1, 3), Some(c(3)));
-        assert_eq!(send(all, 4, "a", 2, 3), Some(c(3)));
-        assert_eq!(send(all, 5, "a", 2, 1), None);
-        assert!(all.before_last(at(4)).eq([at(0), at(3)]));
-        assert_eq!(all.before_last(at(3)).count(), 0);
-        assert_eq!([1, 2, 3].map(|it| all.exempt(Some(c(it)))), [1, 2, 2]);
-    }
-
-    #[test]
-    fn messages_with_one_uuid_keep_their_own_consumers() {
-        let all = &mut SentChunks::default();
-        send(all, 0, "a", 0, 1);
-        send(all, 2, "a", 0, 2);
-        assert_eq!(send(all, 3, "a", 2, 2), Some(c(2)));
-        assert_eq!(send(all, 1, "a", 2, 1), Some(c(1)));
-        assert!(all.siblings(at(3)).eq([at(2), at(3)]));
-    }
-
-    #[test]
-    fn a_message_in_one_piece_is_no_chunk() {
-        assert_eq!(chunk("a", 0, 1), None);
-    }
-
-    #[test]
-    fn bindings_and_parked_chunks_are_bounded() {
-        let all = &mut SentChunks::default();
-        for n in 0..=MAX_BOUND as u32 {
-            send(all, n.into(), &n.to_string(), 0, n);
+    /// Reads chunk `index` of a message of three. Returns the entries of a message that it completes.
+    fn read(table: &mut ChunkTable, entry: i64, uuid: &str, index: i32) -> Option<Vec<i64>> {
+        let chunk = Chunk::numbered(uuid, index, 3);
+        if !chunk.is_last() {
+            table.insert(at(entry), chunk, entry.cast_unsigned());
+            return None;
         }
-        assert_eq!(send(all, 5000, "0", 2, 0), None);
-        assert_eq!(send(all, 5001, "1", 2, 1), Some(c(1)));
-        (all.parked).extend((0..MAX_PARKED as i64).map(|n| (at(n), c(1))));
-        assert!(all.may_park(at(0)) && !all.may_park(at(5000)));
+        let assembly = table.assemble(at(entry), chunk)?;
+        table.complete(at(entry), assembly);
+        assert_eq!(table.audit(|_| false), Ok(()));
+        Some(table.members(at(entry)).map(|it| it.entry).collect())
+    }
+
+    #[test]
+    fn interleaved_messages_get_their_own_chunks_and_copies() {
+        let table = &mut ChunkTable::default();
+        for (entry, (uuid, index)) in (0..).zip([("a", 0), ("b", 0), ("a", 1), ("b", 1), ("a", 1)])
+        {
+            read(table, entry, uuid, index);
+        }
+        assert_eq!(read(table, 5, "b", 2), Some(vec![1, 3]));
+        assert!(table.ends_after(at(0), at(5)) && !table.ends_after(at(1), at(5)));
+        assert_eq!(read(table, 6, "a", 2), Some(vec![0, 4, 2]));
+        assert_eq!([0, 2, 5].map(|it| table.last_of(at(it)).entry), [6, 6, 5]);
+    }
+
+    #[test]
+    fn a_resent_tail_does_not_continue_an_abandoned_message_with_its_uuid() {
+        let table = &mut ChunkTable::default();
+        for (entry, index) in (0..).zip([0, 0, 1]) {
+            read(table, entry, "a", index);
+        }
+        assert_eq!(read(table, 3, "a", 2), Some(vec![1, 2]));
+        read(table, 4, "a", 1);
+        assert_eq!(read(table, 5, "a", 2), None);
+    }
+
+    #[test]
+    fn a_sweep_takes_only_messages_that_did_not_continue_during_its_wait() {
+        let table = &mut ChunkTable::default();
+        read(table, 0, "abandoned", 0);
+        read(table, 1, "slow", 0);
+        assert_eq!(table.advance_sweep(1, at(1)), Some(1 + ABANDONED_MS));
+        read(table, 2, "slow", 1);
+        table.advance_sweep(ABANDONED_MS, at(2));
+        assert_eq!(table.sweep_end(), None);
+        table.advance_sweep(1 + ABANDONED_MS, at(2));
+        assert_eq!(table.sweep_end(), Some(at(2)));
+        assert_eq!(table.take_abandoned(false, 10), [at(0)]);
+        assert_eq!(table.sweep_end(), None);
     }
 }

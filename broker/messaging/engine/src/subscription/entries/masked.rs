@@ -169,7 +169,7 @@ pub(crate) fn settle(sub: &mut Subscription, state: &TopicState, at: Position, o
         return;
     }
     match entries.held.get(at).map(|it| it.owner) {
-        Some(holder) => entries.take_back(at, holder, |_, _| out.holders.push(holder)),
+        Some(holder) => (out.holders).extend(entries.take_back(at, holder).map(|it| it.owner)),
         None if entries.state(at).is_none() => entries.give_back(at),
         None => {}
     }

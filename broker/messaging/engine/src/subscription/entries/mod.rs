@@ -6,6 +6,7 @@
 
 mod audit;
 pub(super) mod batch_mask;
+mod bindings;
 pub(crate) mod chunks;
 pub(super) mod excerpts;
 pub(super) mod masked;
@@ -14,28 +15,32 @@ pub(super) mod positions;
 mod transitions;
 pub(super) mod unselected;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use vela_log::Position;
 
-use self::chunks::SentChunks;
+use self::bindings::Bindings;
+use self::chunks::ChunkTable;
 use self::excerpts::Excerpts;
 use self::masked::MaskedBatches;
 pub(crate) use self::pending_acks::{PendingAckEntry, PendingAckRequeueReason, PendingAcks};
 pub(super) use self::transitions::{Delivery, Released};
 use self::unselected::UnmatchedEntryQueue;
-use super::consumers::{Consumer, ConsumerSet};
+use super::consumers::ConsumerSet;
 use super::delayed::DelayedDeliveryTracker;
+use super::dispatch::{Search, Transfer};
 use super::key_shared::KeySharedDispatcher;
-use super::leftovers::DeferredDropQueue;
 use super::memory::POSITION_BYTES;
 use crate::base::chunk::Chunk;
 use crate::base::keys::ConsumerKey;
 
+/// Bytes up to which a search for chunks does not pause its subscription, however short memory is.
+const UNPAUSED_SEARCH: usize = 4 << 10;
+
 /// What an entry waits for.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Queue {
-    /// One consumer: that of its key, or of its earlier chunks.
+    /// The consumer of its key.
     Parked,
     /// Any consumer, because it is to be delivered again.
     Returned,
@@ -54,6 +59,8 @@ pub(crate) enum EntryState {
     /// A consumer has received the entry, or a part of it.
     Held,
     Queued(Queue),
+    /// A chunk that follows the last chunk of its message, or waits for it.
+    Gathered,
     /// Open transactions have acknowledged the entry.
     Reserved,
     /// The entry waits for its delivery time. Most such entries are not in memory.
@@ -63,7 +70,10 @@ pub(crate) enum EntryState {
 /// The state that only chunks, selectors and transactions need.
 #[derive(Default)]
 struct Extension {
-    chunks: SentChunks,
+    chunks: ChunkTable,
+    search: Option<Box<Search>>,
+    transfers: BTreeMap<ConsumerKey, Transfer>,
+    bindings: Bindings,
     unselected: UnmatchedEntryQueue,
     excerpts: Excerpts,
     masked: MaskedBatches,
@@ -95,8 +105,36 @@ impl EntryTable {
     }
 
     #[inline]
-    pub(crate) fn chunks(&self) -> Option<&SentChunks> {
-        Some(&self.extension.as_ref()?.chunks)
+    pub(crate) fn chunks(&self) -> Option<&ChunkTable> {
+        Some(&self.extension.as_ref()?.chunks).filter(|it| !it.is_empty())
+    }
+
+    /// Returns the entry that stands for the message of `at`: its last chunk, or else `at` itself.
+    pub(crate) fn message_of(&self, at: Position) -> Position {
+        self.chunks().map_or(at, |it| it.last_of(at))
+    }
+
+    /// Returns whether chunks may be missing from the table, because memory was short.
+    pub(super) fn has_forgotten_chunks(&self) -> bool {
+        self.chunks().is_some_and(|it| it.has_forgotten)
+    }
+
+    /// Returns whether a transfer or a search is in progress.
+    #[inline]
+    pub(super) fn is_within_chunks(&self) -> bool {
+        (self.extension.as_ref()).is_some_and(|it| !it.transfers.is_empty() || it.search.is_some())
+    }
+
+    pub(super) fn is_searching(&self) -> bool {
+        self.extension
+            .as_ref()
+            .is_some_and(|it| it.search.is_some())
+    }
+
+    /// Returns the consumers that can receive the next chunk of a transfer.
+    pub(super) fn ready_transfers(&self, all: &ConsumerSet) -> impl Iterator<Item = ConsumerKey> {
+        let consumers = self.extension.iter().flat_map(|it| it.transfers.keys());
+        consumers.copied().filter(|it| all[*it].accepts_chunk())
     }
 
     pub(super) fn unselected(&self) -> Option<&UnmatchedEntryQueue> {
@@ -108,15 +146,13 @@ impl EntryTable {
         Some(&self.extension.as_ref()?.excerpts).filter(|it| it.bytes() > 0)
     }
 
-    /// Returns the consumer that a chunk must follow its earlier chunks to.
-    #[inline]
-    pub(super) fn bound_consumer(&self, at: Position, chunk: Option<Chunk>) -> Option<ConsumerKey> {
-        chunk.and_then(|chunk| self.chunks()?.consumer_of(at, chunk))
+    /// Returns the consumer to which a chunk of a non-persistent topic must follow the earlier ones.
+    pub(crate) fn bound_consumer(&self, chunk: Chunk) -> Option<ConsumerKey> {
+        self.extension.as_ref()?.bindings.consumer_of(chunk)
     }
 
     fn queues_of(&self, at: Position) -> impl Iterator<Item = Queue> {
-        let is_parked = self.keys().is_some_and(|it| it.waits(at))
-            || self.chunks().is_some_and(|it| it.parked.contains_key(&at));
+        let is_parked = self.keys().is_some_and(|it| it.waits(at));
         let is_unselected = (self.unselected()).is_some_and(|it| it.entries().contains(at));
         let queues = [
             (Queue::Parked, is_parked),
@@ -135,18 +171,15 @@ impl EntryTable {
     pub(super) fn state(&self, at: Position) -> Option<EntryState> {
         match self.held.get(at) {
             Some(_) => Some(EntryState::Held),
-            None => self.queue_of(at).map(EntryState::Queued),
+            None => (self.queue_of(at).map(EntryState::Queued))
+                .or_else(|| self.chunks()?.contains(at).then_some(EntryState::Gathered)),
         }
     }
 
     /// Returns the entries of a queue, in log order.
     pub(super) fn queued(&self, queue: Queue) -> Box<dyn Iterator<Item = Position> + '_> {
         match queue {
-            Queue::Parked => {
-                let chunks = self.chunks().into_iter().flat_map(|it| it.parked.keys());
-                let keys = self.keys().into_iter().flat_map(|it| it.all_waiting());
-                Box::new(chunks.copied().chain(keys))
-            }
+            Queue::Parked => Box::new(self.keys().into_iter().flat_map(|it| it.all_waiting())),
             Queue::Returned => Box::new(self.returned.iter().copied()),
             Queue::Due => Box::new(self.delayed.all_due()),
             Queue::Unselected => {
@@ -157,14 +190,11 @@ impl EntryTable {
 
     /// Returns the number of queued entries from `first` on.
     pub(super) fn queued_from(&self, first: Position) -> usize {
-        let extension = self.extension.as_ref().map_or(0, |it| {
-            it.chunks.parked.range(first..).count()
-                + it.unselected.entries().len_after(first.before())
-        });
+        let unselected = (self.unselected()).map_or(0, |it| it.entries().len_after(first.before()));
         self.returned.len() - self.returned.range(..first).count()
             + self.keys().map_or(0, |it| it.waiting_from(first))
             + self.delayed.due_from(first)
-            + extension
+            + unselected
     }
 
     #[inline]
@@ -175,37 +205,18 @@ impl EntryTable {
     /// Returns the next parked entry that can be delivered now.
     #[inline(always)]
     pub(super) fn next_parked(&mut self, consumers: &ConsumerSet) -> Option<Position> {
-        match &mut self.keys {
-            Some(keys) => keys.next(consumers),
-            None => self.deliverable_chunk(consumers),
-        }
-    }
-
-    #[inline]
-    fn deliverable_chunk(&self, consumers: &ConsumerSet) -> Option<Position> {
-        let mut parked = self.chunks()?.parked.iter();
-        let found = parked.find(|it| consumers.find(*it.1).is_some_and(Consumer::available));
-        found.map(|it| *it.0)
+        self.keys.as_mut()?.next(consumers)
     }
 
     /// Returns whether a parked entry could be delivered now. Scans all of them.
     pub(super) fn has_deliverable_parked(&self, consumers: &ConsumerSet) -> bool {
         self.keys().is_some_and(|it| it.has_next(consumers))
-            || self.deliverable_chunk(consumers).is_some()
     }
 
     /// Whether few enough entries are parked for new ones to be read.
     #[inline]
     pub(super) fn may_read_new(&self) -> bool {
         self.keys().is_none_or(KeySharedDispatcher::reads_on)
-    }
-
-    /// Returns the number of unacknowledged messages of a consumer, or of all, as their limits count
-    /// them: a chunked message counts once, from when its consumer has all of it.
-    #[inline(never)]
-    pub(super) fn acknowledgeable(&self, consumer: Option<ConsumerKey>) -> u64 {
-        let unacked = consumer.map_or(self.held.unacked(), |it| self.held.unacked_of(it));
-        unacked.saturating_sub(self.chunks().map_or(0, |it| it.exempt(consumer)))
     }
 
     /// Returns the approximate memory in bytes: what a pause of dispatch keeps from growing, and
@@ -218,9 +229,14 @@ impl EntryTable {
             (in_flight, tables) = (in_flight + keys.bytes(), keys.table_bytes());
         }
         if let Some(it) = &self.extension {
-            let (chunks, bindings) = it.chunks.bytes();
-            in_flight += chunks + it.unselected.bytes() + it.excerpts.bytes();
-            tables += size_of::<Extension>() + bindings + it.masked.bytes();
+            let search = it.search.as_ref().map_or(0, |it| it.bytes());
+            in_flight += search.saturating_sub(UNPAUSED_SEARCH)
+                + it.transfers.values().map(Transfer::bytes).sum::<usize>()
+                + it.unselected.bytes()
+                + it.excerpts.bytes();
+            // A pause would keep dispatch from the chunks that complete these.
+            tables += it.chunks.bytes() + search.min(UNPAUSED_SEARCH);
+            tables += size_of::<Extension>() + it.bindings.bytes() + it.masked.bytes();
         }
         (in_flight, tables)
     }

@@ -6,13 +6,14 @@ use vela_log::Position;
 use super::excerpts::Excerpt;
 use super::unselected::UnseenRun;
 use super::{EntryTable, Extension, PendingAckEntry, PendingAckRequeueReason, Queue};
-use crate::base::chunk::Chunk;
+use crate::base::chunk::{Assembly, Chunk};
 use crate::base::keys::{ConsumerKey, FilterKey};
 use crate::commit::catch_up::STRIDE;
 use crate::context::settings::Settings;
 use crate::message::OpenConsumer;
 use crate::subscription::consumers::ConsumerSet;
-use crate::subscription::dispatcher::{EntryDispatchKeys, Parking};
+use crate::subscription::dispatch::{Search, Transfer};
+use crate::subscription::dispatcher::EntryDispatchKeys;
 use crate::subscription::key_shared::KeySharedDispatcher;
 use crate::subscription::leftovers::DeferredDropQueue;
 use crate::subscription::permits::Permits;
@@ -64,7 +65,6 @@ impl EntryTable {
     pub(crate) fn dequeue(&mut self, at: Position) -> bool {
         self.returned.remove(&at);
         if let Some(extension) = &mut self.extension {
-            extension.chunks.parked.remove(&at);
             extension.unselected.remove(at);
         }
         self.delayed.take(at) | self.keys.as_mut().is_some_and(|it| it.forget(at))
@@ -80,7 +80,7 @@ impl EntryTable {
             unacked => unacked?,
         };
         if let Some(keys) = &mut self.keys
-            && !keys.admit(to.consumer, slot, entry.chunk)
+            && !keys.admit(to.consumer, slot)
         {
             self.held.take(at, to.consumer);
             self.put_back(at, slot);
@@ -94,35 +94,9 @@ impl EntryTable {
         self.keys().map_or(0, |keys| keys.slot(entry))
     }
 
-    /// Being dispatched → parked.
-    pub(crate) fn park(&mut self, entry: &EntryDispatchKeys, parking: Parking) {
-        match parking {
-            Parking::Key => self.put_back(entry.position, self.slot(entry)),
-            Parking::Consumer(it) => _ = self.extend().chunks.parked.insert(entry.position, it),
-        }
-    }
-
-    /// Being dispatched → returned, because the chosen consumer cannot read the entry.
-    pub(crate) fn refuse(&mut self, entry: &EntryDispatchKeys) {
+    /// Being dispatched → parked or returned, because its consumer cannot take or read the entry.
+    pub(crate) fn set_aside(&mut self, entry: &EntryDispatchKeys) {
         self.put_back(entry.position, self.slot(entry));
-    }
-
-    /// Records that a chunk was sent, so that the rest of its message follows it. With `now_ms`, the
-    /// chunk is remembered until it is acknowledged. Returns `true` if another message was forgotten.
-    #[cold]
-    pub(crate) fn note_chunk(
-        &mut self,
-        (at, chunk): (Position, Chunk),
-        consumer: ConsumerKey,
-        now_ms: Option<u64>,
-    ) -> bool {
-        let holder = self.held.held_by(at, consumer).map(|it| it.owner);
-        let chunks = &mut self.extend().chunks;
-        let (message, has_forgotten) = chunks.bind(at, chunk, consumer);
-        if let Some(now_ms) = now_ms {
-            chunks.insert((at, chunk), message, holder, now_ms);
-        }
-        has_forgotten
     }
 
     pub(super) fn extend(&mut self) -> &mut Extension {
@@ -130,15 +104,75 @@ impl EntryTable {
     }
 }
 
+/// Chunked messages.
+impl EntryTable {
+    /// Being dispatched → gathered, for a chunk that is not the last of its message.
+    pub(crate) fn gather(&mut self, at: Position, chunk: Chunk, now_ms: u64) {
+        self.extend().chunks.insert(at, chunk, now_ms);
+    }
+
+    /// Finds the other chunks of the message that ends at `at`. Returns `false` if some have not
+    /// been gathered.
+    pub(crate) fn assemble(&mut self, at: Position, last: Chunk) -> bool {
+        let chunks = &mut self.extend().chunks;
+        chunks.message(at).is_some()
+            || (chunks.assemble(at, last).map(|it| chunks.complete(at, it))).is_some()
+    }
+
+    /// Records the chunks that a search has found for the message that ends at `at`.
+    pub(crate) fn complete(&mut self, at: Position, assembly: Assembly) {
+        self.extend().chunks.complete(at, assembly);
+    }
+
+    pub(crate) fn take_search(&mut self) -> Option<Box<Search>> {
+        self.extension.as_mut()?.search.take()
+    }
+
+    pub(crate) fn keep_search(&mut self, search: Box<Search>) {
+        self.extend().search = Some(search);
+    }
+
+    pub(crate) fn take_transfer(&mut self, to: ConsumerKey) -> Option<Transfer> {
+        self.extension.as_mut()?.transfers.remove(&to)
+    }
+
+    pub(crate) fn keep_transfer(&mut self, to: ConsumerKey, transfer: Transfer) {
+        self.extend().transfers.insert(to, transfer);
+    }
+
+    /// See [`ChunkTable::advance_sweep`](super::ChunkTable::advance_sweep).
+    pub(crate) fn advance_sweep(&mut self, now_ms: u64, end: Position) -> Option<u64> {
+        self.extend().chunks.advance_sweep(now_ms, end)
+    }
+
+    /// Gathered → acknowledged, for chunks of abandoned messages, which it returns.
+    pub(crate) fn take_abandoned(&mut self, is_final: bool, limit: usize) -> Vec<Position> {
+        let chunks = &mut self.extend().chunks;
+        let abandoned = chunks.take_abandoned(is_final, limit);
+        abandoned
+            .iter()
+            .for_each(|at| chunks.remove_range(*at, *at));
+        abandoned
+    }
+
+    /// Drops what is known about the chunks that were read, to free memory or for a seek.
+    pub(crate) fn forget_chunks(&mut self, leftovers: &mut DeferredDropQueue) {
+        (self.extension.iter_mut()).for_each(|it| it.chunks.forget(leftovers));
+    }
+
+    /// Records that a chunk of a non-persistent topic was sent, so that the rest of its message
+    /// follows it. Returns `true` if another message was forgotten.
+    pub(crate) fn bind(&mut self, chunk: Chunk, consumer: ConsumerKey) -> bool {
+        self.extend().bindings.bind(chunk, consumer)
+    }
+}
+
 /// Acknowledgment.
 impl EntryTable {
-    /// Updates the keys and the chunks after a consumer has ceased to hold an entry. Returns `true`
-    /// if a parked entry can be delivered now.
+    /// Updates the keys after a consumer has ceased to hold an entry. Returns `true` if a parked
+    /// entry can be delivered now.
     #[inline(always)]
-    fn let_go(&mut self, at: Position, held: PendingAckEntry) -> bool {
-        if let Some(extension) = &mut self.extension {
-            extension.chunks.release(at);
-        }
+    fn let_go(&mut self, held: PendingAckEntry) -> bool {
         (self.keys.as_mut()).is_some_and(|it| it.released(held.owner, held.slot))
     }
 
@@ -180,7 +214,7 @@ impl EntryTable {
         match self.held.shrink(at, left) {
             Some((held, messages)) => {
                 out.add(held.owner, messages);
-                out.unblocks |= held.open == 0 && self.let_go(at, held);
+                out.unblocks |= held.open == 0 && self.let_go(held);
             }
             None if is_whole => self.release_unheld(at, out),
             None => {}
@@ -220,7 +254,7 @@ impl EntryTable {
             out.add(holder, messages);
             if held.open == 0 {
                 self.extend().excerpts.retain(at, |it| it != holder);
-                out.unblocks |= self.let_go(at, held);
+                out.unblocks |= self.let_go(held);
                 rest = of_excerpt.map(|_| held.slot).or(rest);
             }
         }
@@ -274,6 +308,7 @@ impl EntryTable {
         if let Some(it) = &mut self.extension {
             let before_all = Position::new(i64::MIN, i64::MIN);
             it.chunks.remove_range(before_all, passed);
+            it.search.take_if(|it| it.last() <= passed);
             it.unselected.remove_through(passed);
             it.excerpts.remove_through(passed);
             it.masked.remove_through(passed);
@@ -296,65 +331,27 @@ impl EntryTable {
 
     /// Queues an entry that was taken out of the pending acks.
     fn requeue(&mut self, at: Position, held: PendingAckEntry) {
-        self.let_go(at, held);
+        self.let_go(held);
         self.put_back(at, held.slot);
-        self.unbind(at);
     }
 
-    /// If `at` is the earliest chunk of an incomplete message, lets that go to any consumer. Its
-    /// parked chunks must not overtake the chunks that are sent again.
-    fn unbind(&mut self, at: Position) {
-        let extension = self.extension.as_mut();
-        if let Some(consumer) = extension.and_then(|it| it.chunks.unbind(at)) {
-            self.unpark(consumer);
-        }
-    }
-
-    fn unpark(&mut self, consumer: ConsumerKey) {
-        if let Some(extension) = &mut self.extension {
-            let parked = (extension.chunks.parked).extract_if(.., |_, it| *it == consumer);
-            self.returned.extend(parked.map(|it| it.0));
-        }
-    }
-
-    /// Held → returned, for an entry that `consumer` holds, or for all chunks of its message. Calls
-    /// `each` for these entries.
+    /// Held → returned, for an entry that `consumer` holds.
     pub(crate) fn take_back(
         &mut self,
         at: Position,
         consumer: ConsumerKey,
-        mut each: impl FnMut(Position, PendingAckEntry),
-    ) {
-        if self.held.held_by(at, consumer).is_none() {
-            return;
-        }
-        let siblings = Vec::from_iter(self.chunks().into_iter().flat_map(|it| it.siblings(at)));
-        for at in siblings.into_iter().chain([at]) {
-            if let Some(held) = self.held.take(at, consumer) {
-                self.requeue(at, held);
-                each(at, held);
-            }
-        }
+    ) -> Option<PendingAckEntry> {
+        let held = self.held.take(at, consumer)?;
+        self.requeue(at, held);
+        Some(held)
     }
 
-    /// Reserved, delayed or queued → returned, with the held chunks of its message. A parked entry
-    /// stays behind the others of its key.
+    /// Reserved, delayed or queued → returned. A parked entry stays behind the others of its key.
     pub(crate) fn give_back(&mut self, at: Position) {
-        if self.queue_of(at) == Some(Queue::Parked) {
-            return;
+        if self.queue_of(at) != Some(Queue::Parked) {
+            self.dequeue(at);
+            self.returned.insert(at);
         }
-        self.dequeue(at);
-        // A client names a message's chunks in order, so the others include the first or the last.
-        let mut ends = self.chunks().map(|it| it.ends(at)).into_iter().flatten();
-        let held = ends.find_map(|end| Some((end, *self.held.get(end)?)).filter(|_| end != at));
-        match held {
-            Some((end, held)) => {
-                self.take_back(end, held.owner, |_, _| {});
-                self.put_back(at, held.slot);
-            }
-            None => _ = self.returned.insert(at),
-        }
-        self.unbind(at);
     }
 
     /// Begins to return all entries that a consumer holds. See [`Self::recall_some`].
@@ -385,29 +382,26 @@ impl EntryTable {
         }
     }
 
-    /// Any state → unread. Masks stay, because acknowledgments of earlier deliveries may follow. So
-    /// do the chunks with `keeps_chunks`, which requires that none is held or parked.
-    pub(crate) fn rewind(&mut self, keeps_chunks: bool, leftovers: &mut DeferredDropQueue) {
+    /// Any state → unread. Masks and chunks stay, because acknowledgments of earlier deliveries may
+    /// follow.
+    pub(crate) fn rewind(&mut self, leftovers: &mut DeferredDropQueue) {
         self.held.clear();
         leftovers.take(&mut self.returned);
         self.delayed.clear(leftovers);
         self.keys.iter_mut().for_each(|it| it.rewind(leftovers));
-        if !keeps_chunks {
-            self.forget_chunks(leftovers);
-        }
         if let Some(extension) = &mut self.extension {
-            extension.chunks.clear_bindings();
+            // Dispatch reads all chunks again, and must meet those of one uuid in order.
+            if extension.chunks.has_forgotten {
+                extension.chunks.clear(leftovers);
+            }
+            extension.search = None;
             extension.unselected.clear(leftovers);
             extension.excerpts.clear(leftovers);
         }
         (self.extension).take_if(|it| {
-            it.masked.is_empty() && it.chunks.is_empty() && !it.unselected.has_groups()
+            let has_chunks = !it.chunks.is_empty() || !it.transfers.is_empty();
+            it.masked.is_empty() && !has_chunks && !it.unselected.has_groups()
         });
-    }
-
-    /// Drops what is known about the chunks that were sent. No chunk may be held or parked.
-    pub(crate) fn forget_chunks(&mut self, leftovers: &mut DeferredDropQueue) {
-        (self.extension.iter_mut()).for_each(|it| it.chunks.clear(leftovers));
     }
 
     /// Drops the held entries of a subscription that is being removed.
@@ -429,11 +423,11 @@ impl EntryTable {
         }
     }
 
-    /// Parked → returned, for the entries that wait for a consumer that leaves. Begins its recall.
+    /// Ends the transfer to a consumer that leaves, and begins its recall.
     pub(crate) fn leave(&mut self, consumer: ConsumerKey) {
         self.keys.iter_mut().for_each(|it| it.left(consumer));
-        (self.extension.iter_mut()).for_each(|it| it.chunks.unbind_all(consumer));
-        self.unpark(consumer);
+        (self.extension.iter_mut()).for_each(|it| it.bindings.unbind(consumer));
+        self.take_transfer(consumer);
         self.recall(consumer, PendingAckRequeueReason::Left);
     }
 

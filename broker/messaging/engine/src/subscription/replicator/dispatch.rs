@@ -94,6 +94,7 @@ impl ReplicatorDispatchContext<'_> {
             again,
             trims,
             unreadable: self.unreadable,
+            ..DispatchOutcome::default()
         })
     }
 

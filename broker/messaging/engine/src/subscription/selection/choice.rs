@@ -129,10 +129,9 @@ impl MessageSelectorState {
             let both = entries.unselected().zip(claims.overtakes);
             !both.is_some_and(|(all, passed)| all.is_behind(it.group, passed, candidate.position))
         };
-        let is_bound = (entries.bound_consumer(candidate.position, candidate.chunk)).is_some();
         let Some(batch) = batch else {
             return (!claims.is_held()).then(|| {
-                let is_free = claims.overtakes.is_some() && !is_bound;
+                let is_free = claims.overtakes.is_some();
                 match is_free.then(|| consumers.pick_among(is_in_order)).flatten() {
                     Some(key) => DispatchDecision::Send(key),
                     None => dispatcher.choose(entries, consumers, candidate, settings),
@@ -147,18 +146,11 @@ impl MessageSelectorState {
                 && claims.admits(it.group)
                 && is_in_order(it)
         };
-        let is_free = judge.groups() > 1 && !is_bound;
+        let is_free = judge.groups() > 1;
         let choice = match dispatcher {
             Dispatcher::Shared if claims.is_held() || is_free => {
                 cx.work += consumers.len() / 32;
                 DispatchDecision::Send(consumers.pick_among(selects)?)
-            }
-            // Earlier chunks of the message may be queued for lack of a matching selector, and a
-            // chunk set aside for its consumer would overtake them.
-            Dispatcher::Shared
-                if judge.groups() > 1 && !consumers.ready().any(|it| selects(&consumers[it])) =>
-            {
-                return None;
             }
             _ => dispatcher.choose(entries, consumers, candidate, settings),
         };
@@ -166,8 +158,6 @@ impl MessageSelectorState {
             && chosen.batch
             && let Some(mask) = self.excerpt_for(&consumers[key])
         {
-            // A batch reaches a consumer whose selector matches none of its messages only if the
-            // batch claims to be a chunk.
             let Some(part) = self.part(chosen, &batch, &mask) else {
                 self.is_judged = false;
                 return (!self.claims.is_held()).then_some(choice);

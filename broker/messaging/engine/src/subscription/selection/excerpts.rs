@@ -69,11 +69,7 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
             return None;
         }
         self.read_chunks.sort_unstable();
-        let chunks = self.sub.entries.chunks();
-        ids.retain(|id| {
-            self.read_chunks.binary_search(&id.position).is_err()
-                && chunks.is_none_or(|it| !it.is_incomplete(id.position))
-        });
+        ids.retain(|id| self.read_chunks.binary_search(&id.position).is_err());
         Some(UNKNOWN)
     }
 
@@ -91,6 +87,9 @@ impl<'a, 'l> FilteredBatchAckMapper<'a, 'l> {
         let (sub, state) = (&mut *self.sub, &*self.log.state);
         let at = id.position.stored();
         let named = super::ordered_ids::original(std::mem::replace(&mut id.position, at));
+        if sub.entries.chunks().is_some_and(|it| it.is_inner(at)) {
+            return Some(());
+        }
         let consumer = &sub.consumers[self.consumer];
         let is_held = match sub.dispatcher.tracks_pending() {
             true => sub.entries.held().held_by(at, self.consumer).is_some(),

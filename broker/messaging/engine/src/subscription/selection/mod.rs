@@ -349,7 +349,9 @@ pub(crate) fn finished_consumer<'a>(
     let (selection, acks) = (sub.selection.as_ref()?, sub.acks(state));
     let next = |at: &Position| acks.next_unacked(&state.ledgers, *at);
     let mut backlog = std::iter::successors(next(&acks.mark_delete()), next);
-    let is_passed = |at| selection.passed.contains(at) || is_excerpt_done(sub, state, at);
+    let is_passed = |at| {
+        selection.passed.contains(sub.entries.message_of(at)) || is_excerpt_done(sub, state, at)
+    };
     sole(&sub.dispatcher, &sub.consumers)
         .filter(|_| next(&sub.read).is_none() && backlog.all(is_passed))
 }

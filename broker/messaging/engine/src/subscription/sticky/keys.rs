@@ -18,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use rustc_hash::FxHashMap;
 
 use super::{ConsumerIndex, HashSlot, HashSlotAssignmentError, HashSlotRange, StickyKeySelector};
-use crate::base::chunk::{Chunk, UnfinishedChunkCount};
 use crate::subscription::leftovers::DeferredDropQueue;
 use vela_base::invariant::subtract;
 use vela_log::Position;
@@ -38,9 +37,6 @@ struct HashSlotPendingAckState {
     holder: ConsumerIndex,
     /// The number of pending entries, at least 1.
     count: u32,
-    /// The number of chunked messages whose last chunk is not delivered yet. Only the consumer that has their earlier
-    /// chunks can complete them, so it keeps the hash slot.
-    unfinished: UnfinishedChunkCount,
     /// The number of entries that had to wait because the hash slot was draining (PIP-379).
     blocked: u32,
     /// The total number of consumer joins and leaves ([`KeyToConsumerRouter::changes`]) at the time when the
@@ -90,9 +86,6 @@ pub(crate) struct KeyToConsumerRouter {
     /// pending (draining).
     ordered: bool,
     pending: FxHashMap<HashSlot, HashSlotPendingAckState>,
-    /// With out-of-order delivery: the hash slots in which a consumer has an incomplete chunked
-    /// message. The consumer keeps the hash slot until the last chunk.
-    chunking: FxHashMap<HashSlot, (ConsumerIndex, UnfinishedChunkCount)>,
     lined: FxHashMap<HashSlot, HashSlotQueueState>,
     waiting: BTreeMap<Position, HashSlot>,
     lines: BTreeSet<(HashSlot, Position)>,
@@ -124,7 +117,6 @@ impl KeyToConsumerRouter {
             selector,
             ordered,
             pending: FxHashMap::default(),
-            chunking: FxHashMap::default(),
             lined: FxHashMap::default(),
             waiting: BTreeMap::new(),
             lines: BTreeSet::new(),
@@ -164,10 +156,6 @@ impl KeyToConsumerRouter {
         let moved = self.selector.leave(member);
         self.note_change();
         self.moved(&moved);
-        let kept = self.chunking.extract_if(|_, it| it.0 == member);
-        for (slot, _) in Vec::from_iter(kept) {
-            self.refresh(slot);
-        }
         self.woken.remove(&member);
         self.forget_drained(member);
     }
@@ -180,15 +168,12 @@ impl KeyToConsumerRouter {
     /// The memory of the hash maps that hold the state of the hash slots, in bytes.
     pub(crate) fn table_bytes(&self) -> usize {
         self.pending.capacity() * size_of::<(HashSlot, HashSlotPendingAckState)>()
-            + self.chunking.capacity()
-                * size_of::<(HashSlot, (ConsumerIndex, UnfinishedChunkCount))>()
             + self.lined.capacity() * size_of::<(HashSlot, HashSlotQueueState)>()
     }
 
     /// Shrinks the hash maps that hold the state of the hash slots, if they are mostly empty.
     pub(crate) fn shrink_tables(&mut self) {
         self.pending.shrink_to(2 * self.pending.len());
-        self.chunking.shrink_to(2 * self.chunking.len());
         self.lined.shrink_to(2 * self.lined.len());
     }
 
@@ -209,18 +194,14 @@ impl KeyToConsumerRouter {
     fn receiver(&self, slot: HashSlot) -> Option<ConsumerIndex> {
         let owner = self.selector.owner(slot);
         match self.older {
-            0 if self.chunking.is_empty() => owner,
+            0 => owner,
             _ => self.holder_or(slot, owner),
         }
     }
 
     /// The consumer that may receive the next entry of a hash slot that is assigned to `owner`, if any.
     fn holder_or(&self, slot: HashSlot, owner: Option<ConsumerIndex>) -> Option<ConsumerIndex> {
-        let Some(pending) = self.pending.get(&slot) else {
-            return self.chunking.get(&slot).map(|it| it.0).or(owner);
-        };
-        let stays = pending.unfinished.any() || owner == Some(pending.holder);
-        stays.then_some(pending.holder)
+        owner.filter(|owner| (self.pending.get(&slot)).is_none_or(|it| it.holder == *owner))
     }
 
     /// Queues an entry that cannot be delivered now, or is to be redelivered.
@@ -354,12 +335,7 @@ impl KeyToConsumerRouter {
     /// Returns `false` if another consumer holds entries of the same hash slot: the entry must not be delivered, and
     /// nothing changed.
     #[inline(always)]
-    pub(crate) fn admit(
-        &mut self,
-        member: ConsumerIndex,
-        slot: HashSlot,
-        chunk: Option<Chunk>,
-    ) -> bool {
+    pub(crate) fn admit(&mut self, member: ConsumerIndex, slot: HashSlot) -> bool {
         if self.ordered {
             // A new state is only written: reading it back would wait for a cache miss.
             match self.pending.entry(slot) {
@@ -367,7 +343,6 @@ impl KeyToConsumerRouter {
                     vacant.insert(HashSlotPendingAckState {
                         holder: member,
                         count: 1,
-                        unfinished: UnfinishedChunkCount::default(),
                         blocked: 0,
                         held_since: self.changes,
                     });
@@ -376,26 +351,7 @@ impl KeyToConsumerRouter {
                 Entry::Occupied(pending) => pending.into_mut().count += 1,
             }
         }
-        if let Some(chunk) = chunk {
-            self.note_chunk(member, slot, chunk);
-        }
         true
-    }
-
-    /// Keeps a slot assigned to its consumer until the consumer has received the last chunk of
-    /// every chunked message it has started.
-    #[cold]
-    fn note_chunk(&mut self, member: ConsumerIndex, slot: HashSlot, chunk: Chunk) {
-        if let Some(pending) = self.pending.get_mut(&slot) {
-            pending.unfinished.note_sent(chunk);
-        } else {
-            let (_, mut unfinished) = self.chunking.remove(&slot).unwrap_or_default();
-            unfinished.note_sent(chunk);
-            if unfinished.any() {
-                self.chunking.insert(slot, (member, unfinished));
-            }
-        }
-        self.refresh(slot);
     }
 
     /// Records that an entry is no longer pending at a consumer: it was acknowledged, or is about
@@ -427,7 +383,6 @@ impl KeyToConsumerRouter {
     /// Drops all pending and waiting entries; consumers stay.
     pub(crate) fn clear(&mut self, leftovers: &mut DeferredDropQueue) {
         self.pending = FxHashMap::default();
-        self.chunking = FxHashMap::default();
         self.older = 0;
         self.lined = FxHashMap::default();
         leftovers.take(&mut self.waiting);

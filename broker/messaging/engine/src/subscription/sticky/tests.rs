@@ -7,7 +7,6 @@ use proptest::prelude::*;
 
 use super::keys::DrainingHashStats;
 use super::*;
-use crate::base::chunk::Chunk;
 use crate::base::murmur::murmur3;
 use vela_log::Position;
 
@@ -284,7 +283,7 @@ impl World {
     }
 
     fn send(&mut self, entry: i64, slot: HashSlot, member: ConsumerIndex) {
-        assert!(self.keys.admit(member, slot, None), "{entry} to {member}");
+        assert!(self.keys.admit(member, slot), "{entry} to {member}");
         let model = &mut self.model;
         *model.credit.get_mut(&member).unwrap() -= 1;
         if self.ordered {
@@ -500,14 +499,11 @@ fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
     let mut keys = KeyToConsumerRouter::new(selector(0), true);
     let (moves, stays) = two_keys(&mut keys);
     let at = World::position;
-    assert!(keys.admit(0, moves, None) && keys.admit(0, moves, None) && keys.admit(0, stays, None));
+    assert!(keys.admit(0, moves) && keys.admit(0, moves) && keys.admit(0, stays));
     keys.join(1, "second", &[]);
     assert_eq!(keys.route(moves), KeySharedDispatchDecision::Wait);
     assert_eq!(keys.route(stays), KeySharedDispatchDecision::To(0));
-    assert!(
-        !keys.admit(1, moves, None),
-        "refused at the last moment too"
-    );
+    assert!(!keys.admit(1, moves), "refused at the last moment too");
     keys.wait(at(3), moves);
     keys.wait(at(4), moves);
     assert_eq!(keys.next(|_| true), None);
@@ -531,7 +527,7 @@ fn a_slot_that_moves_drains_first_and_is_told_in_statistics() {
 fn a_slot_that_comes_back_to_its_holder_just_goes_on() {
     let mut keys = KeyToConsumerRouter::new(selector(0), true);
     let (moves, _) = two_keys(&mut keys);
-    assert!(keys.admit(0, moves, None));
+    assert!(keys.admit(0, moves));
     keys.join(1, "second", &[]);
     keys.wait(World::position(3), moves);
     keys.leave(1);
@@ -544,32 +540,11 @@ fn a_slot_that_comes_back_to_its_holder_just_goes_on() {
 fn out_of_order_delivery_waits_for_nobody() {
     let mut keys = KeyToConsumerRouter::new(selector(0), false);
     let (moves, _) = two_keys(&mut keys);
-    assert!(keys.admit(0, moves, None));
+    assert!(keys.admit(0, moves));
     keys.join(1, "second", &[]);
     assert_eq!(keys.route(moves), KeySharedDispatchDecision::To(1));
-    assert!(keys.admit(1, moves, None));
+    assert!(keys.admit(1, moves));
     assert_eq!(keys.draining(), vec![]);
-}
-
-#[test]
-fn a_chunked_message_keeps_its_slot_until_its_last_chunk_is_out() {
-    let mut keys = KeyToConsumerRouter::new(selector(0), true);
-    let (moves, _) = two_keys(&mut keys);
-    assert!(keys.admit(0, moves, Some(Chunk::half(true))));
-    keys.join(1, "second", &[]);
-    assert_eq!(
-        keys.route(moves),
-        KeySharedDispatchDecision::To(0),
-        "only 0 can put it together"
-    );
-    keys.wait(World::position(2), moves);
-    assert_eq!(keys.next(|_| true), Some((World::position(2), moves, 0)));
-    keys.take(World::position(2));
-    assert!(keys.admit(0, moves, Some(Chunk::half(false))));
-    assert_eq!(keys.route(moves), KeySharedDispatchDecision::Wait);
-    keys.released(0, moves);
-    keys.released(0, moves);
-    assert_eq!(keys.route(moves), KeySharedDispatchDecision::To(1));
 }
 
 #[test]
@@ -599,7 +574,7 @@ fn consumers_take_turns() {
     let mut got = Vec::new();
     while let Some((position, slot, member)) = keys.next(|member| member != 1) {
         keys.take(position);
-        keys.admit(member, slot, None);
+        keys.admit(member, slot);
         keys.pass_turn();
         got.push(position.entry);
     }
@@ -611,21 +586,4 @@ fn consumers_take_turns() {
     );
     keys.wake(1);
     assert_eq!(keys.next(|_| true), Some((World::position(3), slot(1), 1)));
-}
-
-#[test]
-fn without_order_a_slot_stays_until_the_last_chunk_or_until_its_holder_leaves() {
-    for leaves in [false, true] {
-        let mut keys = KeyToConsumerRouter::new(selector(0), false);
-        let (moves, _) = two_keys(&mut keys);
-        assert!(keys.admit(0, moves, Some(Chunk::half(true))));
-        keys.join(1, "second", &[]);
-        keys.wait(World::position(2), moves);
-        assert_eq!(keys.first_of_line(World::position(2)), Some(0));
-        match leaves {
-            true => keys.leave(0),
-            false => assert!(keys.admit(0, moves, Some(Chunk::half(false)))),
-        }
-        assert_eq!(keys.first_of_line(World::position(2)), Some(1));
-    }
 }

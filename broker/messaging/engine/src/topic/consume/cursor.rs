@@ -153,9 +153,6 @@ pub(crate) fn finish_seek(
         false => to,
     };
     replicated_subscriptions::cursor_reset(topic, cx, key);
-    topic
-        .reads
-        .retain(|it| !matches!(it, reads::PendingReadRequest::CutChunks(of, _) if *of == key));
     consuming(topic, cx, key, |topic, cx| {
         discards::from_backlog(topic, cx, key, Discard::Seek, |topic, cx| {
             let (subs, mut log) = topic.subscriptions(cx.commits);

@@ -97,6 +97,15 @@ fn set_memory_timer(
     }
 }
 
+/// Has the topic dispatch soon after `at`. The time is rounded, so that subscriptions share a timer.
+#[inline]
+fn set_chunk_timer(topic: TopicKey, at: Option<u64>, timers: &mut ShardTimerQueue) {
+    if let Some(at) = at {
+        let timer = ShardTimerAction::Topic(topic, TopicTimerAction::Chunks);
+        timers.set(at.next_multiple_of(10_000), timer);
+    }
+}
+
 impl Topic {
     /// Dispatches on all subscriptions, or continues the round that their selectors have interrupted.
     #[inline]
@@ -139,7 +148,7 @@ impl Topic {
     ) {
         let (rule, now, readable) = (self.delay_rule(cx), cx.now, self.last_readable());
         let [mut again, mut trims, mut releases] = [false; 3];
-        let (mut unreadable, mut selecting) = (0, None);
+        let (mut unreadable, mut incomplete, mut selecting) = (0, 0, None);
         let state = self.state.change(&mut cx.commits.checkpoint);
         for (key, sub) in self.subs.iter_mut(roles::any) {
             if !which(key) || !is_dispatched(sub) {
@@ -183,11 +192,14 @@ impl Topic {
             }
             (again, trims) = (again | done.again, trims | done.trims);
             unreadable += u64::from(done.unreadable);
+            incomplete += u64::from(done.incomplete) * u64::from(sub.cursor.is_some());
+            set_chunk_timer(self.key, done.wake_at, cx.timers);
             if sub.selection.is_some() {
                 *selecting.get_or_insert(0) += cx.engine.work - work;
             }
         }
         discards::count(self, cx.engine, Discard::Unreadable, unreadable);
+        discards::count(self, cx.engine, Discard::IncompleteChunks, incomplete);
         if selecting.is_some() {
             super::selectors::acknowledge_all_rejected(self, cx);
         }

@@ -111,14 +111,14 @@ pub(crate) fn acknowledge_rejected(
         .selection
         .as_mut()
         .map(|it| it.take_rejected());
-    let Some(FilteredOutMessageAcks { ids, count }) = rejected.filter(|it| !it.ids.is_empty())
+    let Some(FilteredOutMessageAcks { mut ids, count }) = rejected.filter(|it| !it.ids.is_empty())
     else {
         return;
     };
     discards::count(topic, cx.engine, Discard::Selector, count);
     let consumption = CursorAckSnapshot::begin(topic, cx, key, false);
     let (subs, mut log) = topic.subscriptions(cx.commits);
-    let done = subs[key].ack_rejected(cx.engine, &mut log, &ids, cx.now);
+    let done = subs[key].ack_rejected(cx.engine, &mut log, &mut ids, cx.now);
     invariant!(
         done.refusal.is_none(),
         "rejected messages are not acknowledged: {:?}",

@@ -72,14 +72,18 @@ pub(crate) fn of(topic: &Topic) -> impl Iterator<Item = &Subscription> {
 /// entries out of order, and cannot work without acknowledgments.
 pub(crate) fn position(reader: &Subscription) -> Position {
     let passed = reader.own.mark_delete();
-    match reader.own.acked().last() {
+    let read = match reader.own.acked().last() {
         _ if reader.dispatcher.tracks_pending() => passed,
         Some(acknowledged) => acknowledged.min(reader.read_position()),
         None if reader.reader_acknowledges || reader.advanced.has_happened() => {
             passed.min(reader.read_position())
         }
         None => reader.read_position(),
-    }
+    };
+    // It still needs the first chunks of a message that ends later.
+    let chunks = reader.entries.chunks();
+    let begun = chunks.and_then(|it| it.through(read).find(|at| it.ends_after(*at, read)));
+    begun.map_or(read, Position::before)
 }
 
 /// Whether a reader is reading, and is so near the end of the topic that it loses nothing.

@@ -22,7 +22,6 @@ use crate::message::{ProducerConsumerEvent, ProducerOrConsumerRef};
 use crate::name::shard_of_stored;
 use crate::subscription::roles;
 use crate::topic::consume::selectors;
-use crate::topic::reads::cut_chunks;
 use crate::topic::{Topic, TopicContext, migration, segment};
 
 const REVIEW_MS: u64 = 250;
@@ -179,8 +178,7 @@ pub(crate) fn announce_end(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: Su
         return;
     }
     if !is_finished(topic, sub) {
-        selectors::finish_segment(topic, cx, sub);
-        return cut_chunks::review(topic, cx, sub);
+        return selectors::finish_segment(topic, cx, sub);
     }
     topic.end_announced.insert(sub);
     segment::review_mark(topic, cx, sub);
@@ -200,7 +198,6 @@ pub(crate) fn announce_ends(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         if !is_finished(topic, sub) {
             topic.end_announced.remove(&sub);
             selectors::finish_segment(topic, cx, sub);
-            cut_chunks::review(topic, cx, sub);
         } else if !topic.end_announced.contains(&sub) {
             announce_end(topic, cx, sub);
         }

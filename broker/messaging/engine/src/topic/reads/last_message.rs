@@ -2,11 +2,13 @@
 
 use vela_codec::entry::Entry;
 use vela_log::sorted::REMOVED;
-use vela_log::{LogEntryReadResult, Position, TopicLedgerList};
+use vela_log::{LogEntryReadResult, Position};
 
 use super::{CORRUPT, PendingReadStatus, READS_PER_ROUND};
 use crate::admin::AdminResponse;
+use crate::base::chunk::Chunk;
 use crate::base::error_code;
+use crate::base::ledgers::entry_before;
 use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::{Topic, TopicContext};
 use crate::wire::reply;
@@ -29,16 +31,6 @@ enum LastMessageResult {
     Waiting,
     /// An entry is damaged.
     Corrupt,
-}
-
-pub(super) fn entry_before(ledgers: &TopicLedgerList, at: Position) -> Position {
-    if at.entry > 0 {
-        return at.before();
-    }
-    let earlier = ledgers.ledgers().take_while(|ledger| ledger.id < at.ledger);
-    earlier
-        .last()
-        .map_or(Position::EARLIEST, |ledger| ledger.last())
 }
 
 /// Searches backwards from the last readable entry for the topic's last message. After waiting for
@@ -81,9 +73,9 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
             .ok()
             .and_then(|entry| entry.metadata_view())
             .unwrap_or_default();
-        let is_cut = super::cut_chunks::is_sealed(topic, cx) && crate::base::chunk::is_inner(&data);
+        let is_inner = Chunk::of(&metadata).is_some_and(|it| !it.is_last());
         // An empty entry is a damaged one that `vela repair` has discarded.
-        if !is_cut && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
+        if !is_inner && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
             break LastMessageResult::At(at, metadata.num_messages_in_batch);
         }
         at = entry_before(&topic.state.ledgers, at);
@@ -126,7 +118,8 @@ pub(super) fn answer_client(
         .is_some_and(|it| it.cursor.is_none());
     if is_reader
         && topic.last_readable() < topic.confirmed
-        && super::cut_chunks::is_sealed(topic, cx)
+        && topic.terminated
+        && cx.engine.metadata.is_scalable(&topic.name)
     {
         return PendingReadStatus::Waiting;
     }

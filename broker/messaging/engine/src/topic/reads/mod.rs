@@ -7,7 +7,6 @@
 mod backlog;
 mod by_age;
 mod by_time;
-pub(super) mod cut_chunks;
 mod excerpt_seek;
 mod last_message;
 mod look_ahead;
@@ -35,7 +34,6 @@ use super::lifetime::{expiry, quota};
 use super::{Topic, TopicContext, replicated_subscriptions};
 use crate::admin::{AdminResponder, AdminResponse, CursorResetTarget};
 use crate::base::error_code;
-use crate::base::keys::SubscriptionKey;
 use crate::commit::BROKEN;
 use crate::limits::RunningJobGuard;
 use crate::message::ProducerConsumerEvent;
@@ -69,9 +67,6 @@ pub(super) enum PendingReadRequest {
     /// The reads needed to apply and send the updates that replicated subscriptions exchange with
     /// other clusters.
     Updates,
-    /// The search for a complete message, rather than cut-off chunks, in a subscription's backlog
-    /// on a scalable topic's sealed segment.
-    CutChunks(SubscriptionKey, Position),
 }
 
 /// The operation that continues when a search by publish time completes.
@@ -134,8 +129,7 @@ impl PendingReadRequest {
             | Self::Admin(..)
             | Self::Ttl(..)
             | Self::Quota(_)
-            | Self::Updates
-            | Self::CutChunks(..) => false,
+            | Self::Updates => false,
         }
     }
 
@@ -146,7 +140,7 @@ impl PendingReadRequest {
             | Self::SeekInExcerpt(..)
             | Self::FindTime(..)
             | Self::Admin(..) => true,
-            Self::Ttl(..) | Self::Quota(_) | Self::Updates | Self::CutChunks(..) => false,
+            Self::Ttl(..) | Self::Quota(_) | Self::Updates => false,
         }
     }
 }
@@ -251,9 +245,6 @@ fn poll_one(
         }
         PendingReadRequest::Ttl(ref mut search, _) => expiry::poll(topic, cx, search),
         PendingReadRequest::Quota(ref mut search) => quota::poll(topic, cx, search),
-        PendingReadRequest::CutChunks(key, ref mut after) => {
-            cut_chunks::poll(topic, cx, key, after)
-        }
         PendingReadRequest::Updates => replicated_subscriptions::read_on(topic, cx),
     };
     (progress == PendingReadStatus::Waiting).then_some(read)
@@ -441,8 +432,7 @@ pub(super) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, why: ReadCanc
             }
             PendingReadRequest::Ttl(..)
             | PendingReadRequest::Quota(_)
-            | PendingReadRequest::Updates
-            | PendingReadRequest::CutChunks(..) => {}
+            | PendingReadRequest::Updates => {}
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::admin::{AdminResponse, MessageIdToSkip};
 use crate::base::chunk::Chunk;
 use crate::base::discards::Discard;
 use crate::base::keys::SubscriptionKey;
+use crate::base::ledgers::entry_before;
 use crate::commit::CommitLog;
 use crate::message::AckedId;
 use crate::subscription::ack::MAX_WORDS;
@@ -250,8 +251,7 @@ impl SkipByIdEntryReader<'_> {
         {
             let chunk = ready!(self.read(position))?.and_then(|it| it.chunk);
             if chunk.is_some_and(|it| last.continues(it)) {
-                let ack_set = Vec::new();
-                self.found.push(AckedId { position, ack_set });
+                self.found.push(AckedId::whole(position));
             }
             *after = position;
         }
@@ -270,7 +270,7 @@ impl SkipByIdEntryReader<'_> {
         );
         while *goes_back || !chunk.is_last() {
             let next = if *goes_back {
-                Some(super::last_message::entry_before(ledgers, *at))
+                Some(entry_before(ledgers, *at))
             } else {
                 ledgers.next(*at)
             };
@@ -290,10 +290,7 @@ impl SkipByIdEntryReader<'_> {
                     true => chunk.continues(*it),
                     false => it.continues(*chunk),
                 };
-                self.found.extend(found.filter(is_own).map(|_| AckedId {
-                    position,
-                    ack_set: Vec::new(),
-                }));
+                (self.found).extend(found.filter(is_own).map(|_| AckedId::whole(position)));
                 (*at, is_end) = (
                     position,
                     found.is_some_and(|it| it.is_first() || it.is_last()),

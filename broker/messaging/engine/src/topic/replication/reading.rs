@@ -141,6 +141,7 @@ fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         mut again,
         trims,
         unreadable,
+        ..
     } = pass.run().unwrap_or_default();
     let expired = topic.subs[key].expired.total() - expired_before;
     discards::count(topic, cx.engine, Discard::Ttl, expired);
