@@ -140,6 +140,7 @@ pub(crate) struct PooledBrokerConnection {
     pub(crate) protocol_version: i32,
     pub(crate) max_message_size: usize,
     pub(crate) features: FeatureFlags,
+    pub(crate) is_vela: bool,
     /// The deadline of the earliest timer set for this connection.
     pub(crate) armed: Nanos,
     started: Nanos,
@@ -170,6 +171,7 @@ impl PooledBrokerConnection {
             protocol_version: 0,
             max_message_size: 0,
             features: FeatureFlags::default(),
+            is_vela: false,
             armed: Nanos::MAX,
             started: now,
             heard: now,

@@ -274,6 +274,7 @@ impl Consumer {
                     let more = last.is_some_and(|last| {
                         // In order of delivery, nothing follows the chunks of an unfinished message.
                         let is_torn = !self.config.subscription_type.is_shared()
+                            && !wire.completes_chunks()
                             && self.chunks.is_incomplete_at(last.into());
                         !self.queue.is_empty()
                             || (!is_torn && self.position.is_behind(&last, mark_delete.as_ref()))

@@ -164,7 +164,8 @@ impl ChunkReassembler {
             let (uuid, time) = identity.rsplit_once('/')?;
             let spread = metadata.publish_time.checked_sub(time.parse().ok()?)?;
             let first = *partial.known().first()?;
-            (uuid == metadata.uuid() && spread <= PUBLISH_SPREAD_MS && first < entry)
+            // Vela can give all chunks of a message the same id.
+            (uuid == metadata.uuid() && spread <= PUBLISH_SPREAD_MS && first <= entry)
                 .then_some((first, identity))
         });
         begun.max().map_or(own, |it| it.1.clone())

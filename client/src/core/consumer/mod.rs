@@ -67,6 +67,11 @@ pub trait Wire {
     fn request_id(&mut self) -> u64;
     /// Queues a command after all earlier commands.
     fn command(&mut self, command: BaseCommand);
+    /// Returns whether the broker delivers only complete chunked messages, and names no other as the
+    /// topic's last.
+    fn completes_chunks(&self) -> bool {
+        false
+    }
 }
 
 /// A protocol violation by the broker. The connection must be closed, and no permits are returned

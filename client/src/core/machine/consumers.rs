@@ -28,6 +28,7 @@ pub struct ConsumerWire<'a> {
     conn: ConnKey,
     consumer: ConsumerKey,
     now: Nanos,
+    is_vela: bool,
 }
 
 impl Wire for ConsumerWire<'_> {
@@ -40,6 +41,10 @@ impl Wire for ConsumerWire<'_> {
         if let Some(output) = &mut self.output {
             output.command(&command);
         }
+    }
+
+    fn completes_chunks(&self) -> bool {
+        self.is_vela
     }
 }
 
@@ -77,6 +82,7 @@ impl<S: Ticket> Machine<S> {
         };
         let output = on.and_then(|conn| self.conns.get_mut(&conn));
         let mut wire = ConsumerWire {
+            is_vela: output.as_ref().is_some_and(|it| it.is_vela),
             requests: &mut self.requests,
             output: output.map(|connection| &mut connection.output),
             conn: on.unwrap_or(ConnKey(0)),

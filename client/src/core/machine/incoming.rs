@@ -284,6 +284,7 @@ impl<S: Ticket> Machine<S> {
             .ok()
             .filter(|&max| max > 0)
             .unwrap_or(fallback);
+        connection.is_vela = connected.server_version.contains("Vela");
         connection.features = connected.feature_flags.unwrap_or_default();
         self.ready(now, conn);
         Ok(())
