@@ -197,7 +197,8 @@ async def java_drops_a_new_partition_after_a_timeout(b: Bench) -> None:
 @case("a cumulative acknowledgment takes the chunks of a message")
 async def python_drops_a_message_that_a_reconnect_interrupts(b: Bench) -> None:
     consumer = await b.subscribe("python")
-    await b.admin("POST", "dispatchRate", {"dispatchThrottlingRateInMsg": 1, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 3600})
+    rate = {"dispatchThrottlingRateInMsg": 1, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 3600}
+    await b.admin("POST", "dispatchRate", rate)
     with b.region.connect(b.topic) as producer:
         producer.producer(b.topic)
         for index in range(2):

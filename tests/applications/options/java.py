@@ -4,7 +4,6 @@ from typing import Any
 
 from .. import choices
 from ..choices import ConsumerTable, Context, ProducerTable, excluded, when
-from ..exclusions import LOSE_RECEIPTS
 from ..model import PRIVATE_KEY, PUBLIC_KEY, Subscription
 
 

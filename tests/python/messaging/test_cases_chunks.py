@@ -97,7 +97,7 @@ class TestChunkedMessages:
     def test_a_reader_that_starts_between_the_chunks_of_a_message_gets_it(self, raw, client, topic):
         raw.producer(topic, producer_id=50)
         self.chunk(raw, "u", 0, 2)
-        ledger, entry = raw.publish(b"between", sequence_id=100, producer_id=50)
+        ledger, entry = raw.publish(b"between", sequence_id=100, producer_id=50).position
         self.chunk(raw, "u", 1, 2)
         reader = client.create_reader(topic, pulsar.MessageId(-1, ledger, entry))
         assert reader.read_next(10_000).data() == b"partpart"

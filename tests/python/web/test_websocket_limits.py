@@ -269,19 +269,15 @@ def publish_chunks(web, chunks):
             raw.expect("SEND_RECEIPT")
 
 
-def test_messages_that_never_get_their_last_chunk_cost_bounded_memory(start):
-    """20 readers may each join 10 messages of 4 MiB, which is 800 MiB."""
+def test_messages_that_never_get_their_last_chunk_cost_the_sockets_no_memory(start):
+    """20 readers that each joined 10 messages of 4 MiB would need 800 MiB."""
     web = start("--buffer-memory", "64")
     publish_chunks(web, [(message, number, 5) for message in range(10) for number in range(4)])
     before = resident(web)
     readers = [web.reader(OPEN, "messageId=earliest") for _ in range(20)]
-    eventually(lambda: outbound(web) >= 5 * MIB, "an incomplete message is counted")
-
-    def open_readers():
-        assert resident(web) - before < 150 * MIB
-        return len(web.admin("GET", f"{OPEN}/subscriptions")) - 1
-
-    eventually(lambda: open_readers() < len(readers), "the socket that holds the pool is closed")
+    web.producer(OPEN).publish(b"after")
+    assert [payload_of(reader.receive()) for reader in readers] == [b"after"] * len(readers)
+    assert resident(web) - before < 150 * MIB and outbound(web) < MIB
     web.close()
     eventually(lambda: outbound(web) == 0)
 
@@ -322,7 +318,8 @@ def test_a_stray_first_chunk_does_not_keep_out_the_next_message(start, first):
 def test_unsubscribing_releases_incomplete_messages(start):
     web = start("--buffer-memory", "64")
     consumer = web.consumer(OPEN)
-    web.admin("POST", f"{OPEN}/dispatchRate", {"dispatchThrottlingRateInMsg": 1, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 3600})
+    rate = {"dispatchThrottlingRateInMsg": 1, "dispatchThrottlingRateInByte": -1, "ratePeriodInSecond": 3600}
+    web.admin("POST", f"{OPEN}/dispatchRate", rate)
     publish_chunks(web, [(0, number, 6) for number in range(6)])
     eventually(lambda: outbound(web) >= 6 * MIB)
     consumer.send({"type": "unsubscribe"})

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{KeySharedMeta, MessageMetadata};
-use vela_simulator::World;
 use vela_simulator::client::{DeliveredTestMessage, ScriptedClient, say};
 use vela_simulator::rng::{Rng, seeds};
+use vela_simulator::{SimulatedBrokerConfig, World};
 
 use crate::consume::filled;
 use crate::jobs::chunk;
@@ -309,20 +309,88 @@ fn an_acknowledgment_of_only_the_first_chunk_leaves_the_message_whole() {
 }
 
 #[test]
-fn the_last_message_id_passes_over_an_incomplete_message() {
-    let (mut world, topic, mut client) = filled(&["whole"]);
-    client.send_metadata(&mut world, chunk("u", 0, 2), b"half");
-    client.receipt(&mut world);
-    client.subscribe(&mut world, &topic, "s", false, 7);
-    let answer = client.last_message_id(&mut world, 7, 50);
-    assert_eq!(answer.last_message_id.entry_id, 0);
+fn the_last_message_id_passes_over_chunks_that_complete_no_message() {
+    for (indexes, last) in [
+        (&[0][..], 0),
+        (&[2], 0),
+        (&[0, 1, 2], 3),
+        (&[0, 1, 2, 2], 3),
+        (&[0, 1, 2, 1, 2], 3),
+    ] {
+        let (mut world, topic, mut client) =
+            World::new(SimulatedBrokerConfig::small_cache()).with_producer(1);
+        client.publish(&mut world, 1, 0, "whole");
+        for index in indexes {
+            client.send_metadata(&mut world, chunk("u", *index, 3), &[0; 4000]);
+            client.receipt(&mut world);
+        }
+        client.subscribe(&mut world, &topic, "s", false, 7);
+        for request in [50, 51] {
+            let answer = client.last_message_id(&mut world, 7, request);
+            assert_eq!(answer.last_message_id.entry_id, last, "{indexes:?}");
+        }
+    }
 }
 
 #[test]
-fn a_subscription_that_forgets_its_chunks_finds_them_again() {
+fn java_does_not_lose_a_message_by_giving_up_its_half_after_a_reconnect() {
+    let (mut world, topic) = interleaved_pair();
+    let (mut client, world) = (
+        ScriptedClient::connect_as(&mut world, 0, "Pulsar-Java-v4.2.4"),
+        &mut world,
+    );
+    client.subscribe(world, &topic, "s", false, 1);
+    let got = client.receive(world, 1, 10);
+    client.close_consumer(world, 1);
+    client.subscribe(world, &topic, "s", false, 1);
+    let ids = Vec::from_iter(got[..2].iter().map(DeliveredTestMessage::id));
+    client.say(world, &say::ack(1, ids, false, None));
+    let again = client.receive(world, 1, 10);
+    assert_eq!(again.len(), 2);
+    client.ack_all(world, 1, &again);
+    assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 0);
+}
+
+#[test]
+fn an_abandoned_chunk_does_not_shorten_a_large_cumulative_acknowledgment() {
+    for (count, backlog) in [(20_000, 1), (70_000, 0)] {
+        let (mut world, topic, mut client) = filled(&[]);
+        world.configure(|it| it.keep_alive_interval_seconds = 0);
+        client.consume(&mut world, &topic, "s", false, 7, 100_000);
+        client.send_metadata(&mut world, chunk("u", 0, 2), b"half");
+        client.send_many(&mut world, 1..count, "m");
+        let last = client.messages(&mut world).pop().unwrap();
+        world.advance(60_000);
+        client.ack(&mut world, 7, vec![last.id()], true);
+        assert_eq!(world.stats(&topic).subscriptions["s"].backlog, backlog);
+    }
+}
+
+#[test]
+fn a_terminated_topic_gives_up_an_incomplete_message_after_its_delayed_ones() {
+    let (mut world, topic, mut client) = filled(&[]);
+    client.consume(&mut world, &topic, "s", true, 7, 10);
+    let delayed = MessageMetadata {
+        deliver_at_time: Some(world.now.wall_ms.cast_signed() + 5000),
+        ..Default::default()
+    };
+    client.send_metadata(&mut world, delayed, b"later");
+    client.send_metadata(&mut world, chunk("u", 0, 2), b"half");
+    world.run_until_idle();
+    world.ask(&topic, vela_engine::admin::TopicRequest::Terminate);
+    world.pass(8000, 1000);
+    let got = client.messages(&mut world);
+    client.ack_all(&mut world, 7, &got);
+    world.pass(8000, 1000);
+    assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 0);
+}
+
+#[test]
+fn a_reader_that_forgets_its_chunks_finds_them_again() {
     const CHUNKS: i32 = 120_000;
     let (mut world, topic, mut client) = filled(&[]);
-    client.consume(&mut world, &topic, "s", true, 7, 1);
+    client.subscribe_with(&mut world, say::reader(&topic, "s", 7, 99));
+    client.flow(&mut world, 7, 1);
     for index in 0..CHUNKS {
         let frame = say::send_metadata(1, chunk("u", index, CHUNKS), &index.to_le_bytes());
         world.feed(client.peer, &frame);

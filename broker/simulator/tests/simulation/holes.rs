@@ -365,3 +365,15 @@ fn a_long_ack_is_taken_in_parts_without_memory_and_answered_once() {
     assert_eq!(world.stats(&topic).subscriptions["s"].backlog, 0);
     assert_eq!(try_ack(&mut world, &mut client, &long[1..]), None);
 }
+
+#[test]
+fn chunked_messages_are_redelivered_while_memory_is_full() {
+    let (mut world, topic, mut client, _) = backlog(8000, |n| {
+        crate::jobs::chunk(&(n / 2).to_string(), (n % 2) as i32, 2)
+    });
+    client.join(&mut world, &topic, SubType::Shared, 7, "a");
+    assert_eq!(client.receive(&mut world, 7, 8000).len(), 8000);
+    exhaust(&mut world);
+    client.say(&mut world, &say::redeliver(7, Vec::new(), None));
+    assert_eq!(client.receive(&mut world, 7, 8000).len(), 8000);
+}

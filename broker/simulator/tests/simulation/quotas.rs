@@ -340,3 +340,19 @@ fn a_quota_lets_a_producer_complete_its_chunked_message_within_a_bound() {
         assert_eq!(kinds, vec![Type::SendReceipt; stored]);
     }
 }
+
+#[test]
+fn an_abandoned_chunk_does_not_make_a_quota_refuse_producers() {
+    let mut scene = Scene::new();
+    assert_eq!(scene.open(), None);
+    let Scene { world, client, .. } = &mut scene;
+    crate::jobs::send_chunk(world, client, 0, 2);
+    client.send_many(world, 1..10, "m");
+    for consumer in 0..2 {
+        let got = client.receive(world, consumer, 100);
+        client.ack_all(world, consumer, &got);
+    }
+    world.apply_metadata(NAMESPACE, quota(BacklogQuotaKind::Size, 1, HOLD));
+    world.pass(20 * EVERY, EVERY);
+    assert_eq!(client.settled_kinds(world), [Type::SendReceipt; 10]);
+}

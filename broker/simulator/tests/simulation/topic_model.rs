@@ -125,6 +125,9 @@ impl Run {
         self.settle();
         self.site.pass(3000);
         for region in 0..self.site.listed {
+            if self.site.plan.has_chunks && self.site.backlog(region) > 0 {
+                self.await_abandoned(region);
+            }
             assert_eq!(
                 self.site.backlog(region),
                 0,

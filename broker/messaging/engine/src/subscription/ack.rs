@@ -28,6 +28,10 @@ pub(super) const WIDE_SET: StaticServerError = (
     ServerError::UnknownError,
     "the ack set is wider than the batch can be",
 );
+const NOT_HELD: StaticServerError = (
+    ServerError::UnknownError,
+    "the consumer may have only a part of this chunked message, which is delivered again",
+);
 const RESETTING: StaticServerError = (error_code::TEMPORARY, "the subscription is being reset");
 /// Maximum number of 64-bit words in the ack set of an undelivered entry whose batch size is
 /// unknown. This covers twice the clients' default batch size.
@@ -95,6 +99,7 @@ impl Subscription {
             done.unblocks = self.memory.holds_due();
         }
         if !cumulative && self.entries.chunks().is_some() {
+            unmapped = unmapped.or(self.refuse_discards(consumer, ids));
             self.name_all_chunks(log.state, ids, |id| id, |at| Some(AckedId::whole(at)));
         }
         let deferring = log
@@ -116,7 +121,7 @@ impl Subscription {
         {
             // A cumulative ACK with other than one id, or on a Shared subscription, is accepted and ignored.
             let mut singly = Vec::new();
-            done.refusal = self.ack_cumulative(cx, log, (consumer, id), &mut singly);
+            done.refusal = self.ack_cumulative(cx, log, (consumer, id), now, &mut singly);
             // As in Pulsar, it counts as one acknowledgment, however many messages it covers.
             let count = u64::from(done.refusal.is_none());
             self.consumers[consumer].acked.add(count, now.ms);
@@ -138,6 +143,26 @@ impl Subscription {
         }
         done.trims = self.finish_ack(log, before, ids.len(), now);
         done
+    }
+
+    /// Removes the ids with which a Java consumer may be giving up half a message from before a
+    /// reconnect or a failover. It acknowledges the chunks that it has, and they can have the id that
+    /// stands for the whole message.
+    #[cold]
+    fn refuse_discards(
+        &self,
+        consumer: ConsumerKey,
+        ids: &mut Vec<AckedId>,
+    ) -> Option<StaticServerError> {
+        let (chunks, client, count) =
+            (self.entries.chunks()?, &self.consumers[consumer], ids.len());
+        if client.expires_chunks && client.drops_passed_chunks && !self.dispatcher.tracks_pending()
+        {
+            let is_held = |at| at <= self.read && self.dispatcher.is_served(consumer);
+            let shares_id = |at| chunks.message(at).is_some_and(|it| it.shares_id);
+            ids.retain(|id| is_held(id.position) || !shares_id(id.position));
+        }
+        (ids.len() < count).then_some(NOT_HELD)
     }
 
     /// Makes `ids` name a chunked message with all its chunks if they name its last one, and with
@@ -208,6 +233,7 @@ impl Subscription {
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
         (consumer, id): (ConsumerKey, &AckedId),
+        now: Now,
         singly: &mut Vec<AckedId>,
     ) -> Option<StaticServerError> {
         let named = id.position;
@@ -229,7 +255,7 @@ impl Subscription {
         } else {
             id
         };
-        (self.ack_through(cx, log, (id, named), singly)).or(wide)
+        (self.ack_through(cx, log, (id, named), now, singly)).or(wide)
     }
 
     /// Acknowledges cumulatively up to `id`, except for the chunks of messages that end after the
@@ -241,14 +267,17 @@ impl Subscription {
         cx: &EngineContext,
         log: &mut TopicLogView<'_>,
         (id, named): (&AckedId, Position),
+        now: Now,
         singly: &mut Vec<AckedId>,
     ) -> Option<StaticServerError> {
-        let Some(spared) = cumulative::spare_chunks(self, log, (id, named), singly) else {
+        let Some(spared) = cumulative::spare_chunks(self, log, (id, named), now, singly) else {
             return self.mark_through(log, id.position, &id.ack_set);
         };
         self.move_cursor(log, log.state.ledgers.prev(spared));
         let mut done = AckResult::default();
-        self.ack_individually(cx, log, singly, &mut done);
+        for ids in singly.chunks(APPENDED_IDS) {
+            self.ack_individually(cx, log, ids, &mut done);
+        }
         done.refusal
     }
 

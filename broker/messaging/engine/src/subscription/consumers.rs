@@ -55,7 +55,7 @@ pub(crate) struct Consumer {
     account: ConsumerPermitBalance,
     /// The consumer gets the rest of a chunked message even without permits, because its next FLOW
     /// could arrive after the client's chunk timeout.
-    expires_chunks: bool,
+    pub(super) expires_chunks: bool,
     pub(super) drops_passed_chunks: bool,
     pub(super) reads_entries: bool,
     /// The consumer is receiving the chunks of a message, and gets nothing else meanwhile.

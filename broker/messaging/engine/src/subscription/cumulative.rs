@@ -11,11 +11,14 @@ use vela_proto::ServerError;
 use super::reservations::takes_any;
 use super::{Subscription, TopicLogView};
 use crate::base::keys::ConsumerKey;
+use crate::base::time::Now;
 use crate::message::{AckedId, StaticServerError};
 
 /// Maximum number of entries that a cumulative acknowledgment acknowledges individually, because
-/// they follow a chunk that it spares. The others wait for the next one.
-const SINGLY_MAX: usize = 8192;
+/// they follow a chunk that it spares. The others wait for the next one, unless the chunk is old.
+const SINGLY_MAX: usize = 65_536;
+/// Age in milliseconds from which a chunk is spared only if [`SINGLY_MAX`] allows that.
+const OLD_MS: u64 = 60_000;
 
 const PASSES_UNCOMMITTED: StaticServerError = (
     ServerError::TransactionConflict,
@@ -97,6 +100,7 @@ pub(super) fn spare_chunks(
     sub: &Subscription,
     log: &TopicLogView<'_>,
     (id, named): (&AckedId, Position),
+    now: Now,
     singly: &mut Vec<AckedId>,
 ) -> Option<Position> {
     let (chunks, state) = (sub.entries.chunks()?, &*log.state);
@@ -105,7 +109,13 @@ pub(super) fn spare_chunks(
     let (acks, horizon) = (sub.acks(state), view.map(|it| it.horizon));
     let is_spared =
         |at: &Position| Some(*at) > horizon && !acks.is_acked(*at) && chunks.ends_after(*at, named);
-    let first = chunks.through(id.position).find(is_spared)?;
+    let is_affordable = |at: &Position| {
+        let unacked = |through| acks.backlog(&state.ledgers, through);
+        chunks.read_ms(*at).is_some_and(|it| now.ms < it + OLD_MS)
+            || state.ledgers.entries_between(*at, id.position) <= SINGLY_MAX as u64
+            || unacked(id.position) - unacked(*at) <= SINGLY_MAX as u64
+    };
+    let first = (chunks.through(id.position)).find(|at| is_spared(at) && is_affordable(at))?;
     let next = |at: &Position| acks.next_unacked(&state.ledgers, *at);
     let between = std::iter::successors(next(&first), next).take_while(|at| *at < id.position);
     let others = between.take(SINGLY_MAX).filter(|at| !is_spared(at));

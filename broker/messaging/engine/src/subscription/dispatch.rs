@@ -130,7 +130,11 @@ impl Subscription {
             self.defer_hidden(&mut log, &mut hidden);
             acknowledge_hidden(&mut log, self, &hidden);
         }
-        again |= !self.entries.delayed.is_empty() && delayed::end_pass(&mut log, self, &rule, now);
+        if !self.entries.delayed.is_empty() {
+            again |= delayed::end_pass(&mut log, self, &rule, now);
+            // The final sweep of a terminated topic has waited for the delayed entries.
+            again |= self.entries.delayed.is_empty() && self.entries.chunks().is_some();
+        }
         if self.unreadable.is_some() && !log.commits.readers.contains(&key.0) {
             self.unreadable = None;
         }
@@ -141,7 +145,8 @@ impl Subscription {
             again,
             trims,
             unreadable,
-            incomplete,
+            // A reader has no backlog to discard from.
+            incomplete: self.cursor.map_or(0, |_| incomplete),
             wake_at,
         }
     }
@@ -160,6 +165,17 @@ pub(crate) struct DispatchOutcome {
     pub(crate) incomplete: u32,
     /// The time at which a pass has to look for abandoned chunked messages.
     pub(crate) wake_at: Option<u64>,
+}
+
+impl DispatchOutcome {
+    /// Adds the outcome of another subscription's pass, without its `wake_at`.
+    #[inline]
+    pub(crate) fn add(&mut self, other: &DispatchOutcome) {
+        self.again |= other.again;
+        self.trims |= other.trims;
+        self.unreadable += other.unreadable;
+        self.incomplete += other.incomplete;
+    }
 }
 
 /// One dispatch pass of one subscription.
@@ -407,12 +423,7 @@ impl DispatchContext<'_, '_> {
         }
         let content = match content(&data, self.sub.dispatcher.hash_kind()) {
             EntryContentKind::Messages(content) => content,
-            EntryContentKind::Hidden(why) => {
-                let follows = self.hidden.last() == Some(&position.before());
-                why.report(cx, &self.log.state.name, &self.sub.name, position, follows);
-                self.unreadable += u32::from(why.is_loss());
-                return self.ack_hidden_entry(position, source);
-            }
+            EntryContentKind::Hidden(why) => return self.hide(cx, why, position, source),
         };
         if !self.sub.dispatcher.wants(content.key_hash) {
             // No consumer wants this key hash. Skip the entry without acknowledging it, because a later consumer may want it.

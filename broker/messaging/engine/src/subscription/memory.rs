@@ -27,8 +27,7 @@ const LITTLE_BYTES: usize = 4 << 10;
 /// broker's memory reserve is used up and many subscriptions together [fill](is_crowded) its memory
 /// headroom.
 const LEAST_BYTES: usize = 512;
-/// Maximum memory for the unacknowledged chunks of a subscription, in bytes. A reader may acknowledge
-/// nothing.
+/// Maximum memory for the unacknowledged chunks of a reader, which may acknowledge nothing, in bytes.
 const CHUNK_BYTES_MAX: usize = 16 << 20;
 /// Number of unacknowledged entries at which a subscription stops dispatching while it is
 /// [throttled for lack of memory](is_slowed).
@@ -289,7 +288,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
 /// pause could keep it from completing a message.
 fn shed_chunks(sub: &mut Subscription, account: &Account) {
     if let Some((charges, chunks)) = sub.memory.charges.as_ref().zip(sub.entries.chunks())
-        && (chunks.bytes() > CHUNK_BYTES_MAX
+        && ((sub.cursor.is_none() && chunks.bytes() > CHUNK_BYTES_MAX)
             || is_too_much(
                 account,
                 Kind::Deliveries,

@@ -214,6 +214,23 @@ impl Subscription {
         self.replicator.is_some()
     }
 
+    /// Returns the position after which consumers have something to acknowledge: the mark-delete
+    /// position, or a later one if the backlog begins with the chunks of incomplete messages.
+    pub(crate) fn owed_after(&self, state: &TopicState) -> Position {
+        let (acks, ledgers) = (self.acks(state), &state.ledgers);
+        let next = |at: &Position| acks.next_unacked(ledgers, *at);
+        let chunks = self.entries.chunks();
+        let is_incomplete =
+            |at: &Position| chunks.is_some_and(|it| it.ends_after(*at, Position::LATEST));
+        if chunks.is_none() || !next(&acks.mark_delete()).is_some_and(|it| is_incomplete(&it)) {
+            return acks.mark_delete();
+        }
+        let mut backlog = std::iter::successors(next(&acks.mark_delete()), next);
+        backlog
+            .find(|at| !is_incomplete(at))
+            .map_or(ledgers.end(), Position::before)
+    }
+
     /// Whether the consumer gets chunks as they are stored, instead of whole messages.
     fn reads_entries(&self) -> bool {
         self.consumers.first().is_some_and(|it| it.reads_entries)
@@ -429,7 +446,7 @@ impl Subscription {
         if (self.entries.ready_transfers(&self.consumers).next()).is_some() {
             return true;
         }
-        let is_paused = self.entries.is_searching() && self.memory.holds_due();
+        let is_paused = self.entries.has_large_search() && self.memory.holds_due();
         if is_paused || !self.dispatcher.is_ready(&self.consumers) {
             return false;
         }

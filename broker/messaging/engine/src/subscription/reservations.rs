@@ -387,7 +387,7 @@ pub(crate) fn commit(
     }
     let mut singly = Vec::new();
     if let Some(id) = &held.through {
-        sub.ack_through(cx, log, (id, id.position), &mut singly);
+        sub.ack_through(cx, log, (id, id.position), now, &mut singly);
     }
     if sub.mark_delete(log.state) > before {
         sub.release_passed(log, now);

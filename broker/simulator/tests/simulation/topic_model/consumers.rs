@@ -143,6 +143,18 @@ impl Run {
         }
     }
 
+    /// Keeps a worker connected until the broker has given up the chunks of incomplete messages.
+    pub(super) fn await_abandoned(&mut self, region: usize) {
+        for log in self.site.logs() {
+            let subscribe = CommandSubscribe {
+                replicate_subscription_state: Some(self.site.plan.regions > 1),
+                ..say::subscribe(&log.name, SUBSCRIPTION, true, 1, 1)
+            };
+            assert_eq!(self.visit(region, subscribe).got, [0; 0]);
+        }
+        self.site.pass(1_300_000);
+    }
+
     /// Acknowledges a worker's messages, possibly in a transaction. Returns `false` if the
     /// acknowledgment had no effect, for example after an abort.
     fn acknowledge(

@@ -15,6 +15,9 @@ use crate::context::{EngineContext, POLL_WORK};
 /// counts as at least one.
 const SEARCHED_KIB_MAX: usize = 1 << 20;
 
+/// Bytes up to which a search continues however short memory is, because a redelivery may need it.
+const UNPAUSED_BYTES: usize = 4 << 10;
+
 /// A search backwards from a last chunk for chunks that dispatch has not read, because the cursor
 /// was placed or moved between them.
 pub(crate) struct Search {
@@ -35,6 +38,11 @@ impl Search {
 
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.assembly.bytes()
+    }
+
+    /// Returns the bytes for which a shortage of memory can pause the search.
+    pub(crate) fn excess_bytes(&self) -> usize {
+        self.bytes().saturating_sub(UNPAUSED_BYTES)
     }
 }
 
@@ -95,7 +103,7 @@ impl DispatchContext<'_, '_> {
 
     /// Continues with whether the message is complete.
     fn search(&mut self, cx: &mut EngineContext, search: &mut Search) -> ControlFlow<bool, bool> {
-        if self.sub.memory.holds_due() {
+        if self.sub.memory.holds_due() && search.excess_bytes() > 0 {
             return ControlFlow::Break(false);
         }
         while search.passed_kib < SEARCHED_KIB_MAX {
@@ -166,7 +174,9 @@ impl DispatchContext<'_, '_> {
         let (sub, state) = (&mut *self.sub, &*self.log.state);
         let end = state.ledgers.last().unwrap_or(Position::EARLIEST);
         self.wake_at = sub.entries.advance_sweep(now.ms, end);
-        let is_final = state.terminated.is_some() && sub.entries.delayed.is_empty();
+        let is_final = state.terminated.is_some()
+            && sub.entries.delayed.is_empty()
+            && sub.entries.chunks().is_some_and(|it| it.has_unswept());
         let sweep_end = sub.entries.chunks().and_then(|it| it.sweep_end());
         let Some(end) = is_final.then_some(end).or(sweep_end) else {
             return false;

@@ -3,7 +3,7 @@
 
 use vela_log::Position;
 
-use super::super::content::DispatchHashKind;
+use super::super::content::{DispatchHashKind, NonMessageEntryKind};
 use super::{DispatchContext, DispatchedEntrySource, EntryDispatchEligibility, PASS_ENTRIES};
 use crate::context::{EngineContext, POLL_WORK};
 use crate::subscription::selection;
@@ -115,6 +115,21 @@ impl DispatchContext<'_, '_> {
             next = pass(cx, at).flatten();
         }
         true
+    }
+
+    /// Reports and acknowledges an entry that has no messages.
+    #[cold]
+    pub(super) fn hide(
+        &mut self,
+        cx: &mut EngineContext,
+        why: NonMessageEntryKind,
+        position: Position,
+        source: DispatchedEntrySource,
+    ) -> EntryDispatchEligibility {
+        let follows = self.hidden.last() == Some(&position.before());
+        why.report(cx, &self.log.state.name, &self.sub.name, position, follows);
+        self.unreadable += u32::from(why.is_loss());
+        self.ack_hidden_entry(position, source)
     }
 
     /// Skips an entry that must never be delivered, and marks it for acknowledgment.

@@ -69,6 +69,9 @@ impl DispatchContext<'_, '_> {
             parts,
             last,
         };
+        if transfer.shares_id {
+            self.sub.entries.share_id(last);
+        }
         self.sub.consumers.set_in_transfer(to, true);
         // A run of entries was granted on the assumption that each takes the usual permits.
         self.sub.dispatcher.end_pass();

@@ -30,6 +30,8 @@ pub(crate) struct Message {
     pub(crate) parts: Arc<[Position]>,
     /// Those that a resend has stored twice.
     copies: Box<[Position]>,
+    /// Whether a consumer has received them with the id of the last chunk.
+    pub(crate) shares_id: bool,
 }
 
 impl Message {
@@ -65,6 +67,8 @@ pub(crate) struct ChunkTable {
     /// The message that was completed most recently.
     newest: Option<Position>,
     sweep: Sweep,
+    /// Whether a chunk has been added since the last final sweep.
+    has_unswept: bool,
     /// Whether chunks were dropped to free memory, since dispatch last began at the cursor.
     pub(super) has_forgotten: bool,
 }
@@ -73,6 +77,7 @@ impl ChunkTable {
     pub(super) fn insert(&mut self, at: Position, chunk: Chunk, read_ms: u64) {
         self.inner.entry(at).or_insert_with(|| {
             self.open.insert((chunk.uuid, at));
+            self.has_unswept = true;
             InnerChunk {
                 chunk,
                 read_ms,
@@ -105,6 +110,7 @@ impl ChunkTable {
         let message = Message {
             parts: assembly.parts.into_iter().rev().collect(),
             copies: assembly.copies.into(),
+            shares_id: false,
         };
         for member in message.members() {
             self.inner.entry(member).and_modify(|it| it.last = Some(at));
@@ -174,6 +180,22 @@ impl ChunkTable {
         None
     }
 
+    pub(crate) fn has_unswept(&self) -> bool {
+        self.has_unswept
+    }
+
+    /// Returns when dispatch read an inner chunk, in monotonic milliseconds.
+    pub(crate) fn read_ms(&self, at: Position) -> Option<u64> {
+        Some(self.inner.get(&at)?.read_ms)
+    }
+
+    /// Records that all chunks of the message that ends at `last` are sent with that id.
+    pub(super) fn share_id(&mut self, last: Position) {
+        self.messages
+            .entry(last)
+            .and_modify(|it| it.shares_id = true);
+    }
+
     /// Returns the entry up to which dispatch has to read before [`Self::take_abandoned`].
     pub(crate) fn sweep_end(&self) -> Option<Position> {
         match self.sweep {
@@ -196,8 +218,10 @@ impl ChunkTable {
         let continued = BTreeSet::from_iter(recent.map(|it| it.1.chunk.uuid));
         let abandoned = unclaimed.filter(|it| !continued.contains(&it.1.chunk.uuid));
         let abandoned = Vec::from_iter(abandoned.map(|it| *it.0).take(limit));
-        if abandoned.len() < limit && !is_final {
-            self.sweep = Sweep::Idle;
+        match is_final {
+            _ if abandoned.len() == limit => {}
+            true => self.has_unswept = false,
+            false => self.sweep = Sweep::Idle,
         }
         abandoned
     }

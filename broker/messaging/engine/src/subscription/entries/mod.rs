@@ -34,9 +34,6 @@ use super::memory::POSITION_BYTES;
 use crate::base::chunk::Chunk;
 use crate::base::keys::ConsumerKey;
 
-/// Bytes up to which a search for chunks does not pause its subscription, however short memory is.
-const UNPAUSED_SEARCH: usize = 4 << 10;
-
 /// What an entry waits for.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Queue {
@@ -125,10 +122,10 @@ impl EntryTable {
         (self.extension.as_ref()).is_some_and(|it| !it.transfers.is_empty() || it.search.is_some())
     }
 
-    pub(super) fn is_searching(&self) -> bool {
-        self.extension
-            .as_ref()
-            .is_some_and(|it| it.search.is_some())
+    /// Returns whether a search is in progress that a shortage of memory can pause.
+    pub(super) fn has_large_search(&self) -> bool {
+        let search = self.extension.as_ref().and_then(|it| it.search.as_ref());
+        search.is_some_and(|it| it.excess_bytes() > 0)
     }
 
     /// Returns the consumers that can receive the next chunk of a transfer.
@@ -229,13 +226,14 @@ impl EntryTable {
             (in_flight, tables) = (in_flight + keys.bytes(), keys.table_bytes());
         }
         if let Some(it) = &self.extension {
-            let search = it.search.as_ref().map_or(0, |it| it.bytes());
-            in_flight += search.saturating_sub(UNPAUSED_SEARCH)
+            let (search, excess) =
+                (it.search.as_ref()).map_or((0, 0), |it| (it.bytes(), it.excess_bytes()));
+            in_flight += excess
                 + it.transfers.values().map(Transfer::bytes).sum::<usize>()
                 + it.unselected.bytes()
                 + it.excerpts.bytes();
             // A pause would keep dispatch from the chunks that complete these.
-            tables += it.chunks.bytes() + search.min(UNPAUSED_SEARCH);
+            tables += it.chunks.bytes() + search - excess;
             tables += size_of::<Extension>() + it.bindings.bytes() + it.masked.bytes();
         }
         (in_flight, tables)

@@ -124,6 +124,11 @@ impl EntryTable {
         self.extend().chunks.complete(at, assembly);
     }
 
+    /// See [`ChunkTable::share_id`](super::ChunkTable::share_id).
+    pub(crate) fn share_id(&mut self, last: Position) {
+        self.extend().chunks.share_id(last);
+    }
+
     pub(crate) fn take_search(&mut self) -> Option<Box<Search>> {
         self.extension.as_mut()?.search.take()
     }

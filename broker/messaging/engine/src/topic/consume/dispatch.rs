@@ -16,6 +16,7 @@ use crate::message::{AckedId, StaticServerError};
 use crate::metadata::MessageAndByteRate;
 use crate::subscription::content::stored_batch_size;
 use crate::subscription::delayed::{self, DelayedDeliveryConfig};
+use crate::subscription::dispatch::DispatchOutcome;
 use crate::subscription::{Subscription, TopicLogView, memory, recall, redeliveries, roles};
 use crate::topic::compaction::view_of;
 use crate::topic::produce::terminate;
@@ -147,15 +148,14 @@ impl Topic {
         which: impl Fn(SubscriptionKey) -> bool,
     ) {
         let (rule, now, readable) = (self.delay_rule(cx), cx.now, self.last_readable());
-        let [mut again, mut trims, mut releases] = [false; 3];
-        let (mut unreadable, mut incomplete, mut selecting) = (0, 0, None);
+        let (mut all, mut releases, mut selecting) = (DispatchOutcome::default(), false, None);
         let state = self.state.change(&mut cx.commits.checkpoint);
         for (key, sub) in self.subs.iter_mut(roles::any) {
             if !which(key) || !is_dispatched(sub) {
                 continue;
             }
             if selecting >= Some(POLL_WORK) {
-                (self.next_sub, again) = (key.slot() as u32, true);
+                (self.next_sub, all.again) = (key.slot() as u32, true);
                 break;
             }
             let (key, work) = ((self.key, key), cx.engine.work + VISIT_WORK);
@@ -183,34 +183,43 @@ impl Topic {
             }
             let done = sub.dispatch(cx.engine, log, &mut cx.limits.unacked, key, rule, now);
             if let Some(throttle) = &mut sub.throttle {
-                again |= cx.limits.dispatch.end_pass(throttle, key, now);
+                all.again |= cx.limits.dispatch.end_pass(throttle, key, now);
             }
             plan_delayed(sub, key, &rule, now, cx.timers, cx.limits);
             if sub.memory.is_stale() {
-                again |= memory::measure(sub, state, &cx.engine.account, &self.name);
+                all.again |= memory::measure(sub, state, &cx.engine.account, &self.name);
                 set_memory_timer(sub, key, cx.timers, now.ms);
             }
-            (again, trims) = (again | done.again, trims | done.trims);
-            unreadable += u64::from(done.unreadable);
-            incomplete += u64::from(done.incomplete) * u64::from(sub.cursor.is_some());
+            all.add(&done);
             set_chunk_timer(self.key, done.wake_at, cx.timers);
             if sub.selection.is_some() {
                 *selecting.get_or_insert(0) += cx.engine.work - work;
             }
         }
-        discards::count(self, cx.engine, Discard::Unreadable, unreadable);
-        discards::count(self, cx.engine, Discard::IncompleteChunks, incomplete);
-        if selecting.is_some() {
-            super::selectors::acknowledge_all_rejected(self, cx);
-        }
-        if trims {
-            self.trim(cx.commits, now);
-        }
-        if again {
-            self.mark_dirty(cx.dirty);
-        }
+        self.finish_dispatch(cx, &all, selecting.is_some());
         if releases {
             cx.limits.release_unacked();
+        }
+    }
+
+    /// Acts on the outcome of the subscriptions' passes. `selects` says whether any has a selector.
+    #[inline(always)]
+    fn finish_dispatch(&mut self, cx: &mut TopicContext<'_>, all: &DispatchOutcome, selects: bool) {
+        discards::count(self, cx.engine, Discard::Unreadable, all.unreadable.into());
+        discards::count(
+            self,
+            cx.engine,
+            Discard::IncompleteChunks,
+            all.incomplete.into(),
+        );
+        if selects {
+            super::selectors::acknowledge_all_rejected(self, cx);
+        }
+        if all.trims {
+            self.trim(cx.commits, cx.now);
+        }
+        if all.again {
+            self.mark_dirty(cx.dirty);
         }
     }
 

@@ -7,7 +7,7 @@
 //! if the quota is exceeded.
 
 use vela_config::QuotaPolicy;
-use vela_log::Position;
+use vela_log::{Position, TopicState};
 use vela_proto::ServerError;
 
 use super::backlog_size::{BacklogPrefixSize, bytes_after, keeping, may_reach, measure_head};
@@ -88,9 +88,22 @@ fn evicts_at(topic: &Topic, kind: BacklogQuotaKind) -> Option<u64> {
 
 /// The durable subscription that is furthest behind, and its mark-delete position, if it has a backlog.
 pub(crate) fn slowest_subscription(topic: &Topic) -> Option<(&Subscription, Position)> {
+    slowest_by(topic, Subscription::mark_delete)
+}
+
+/// The same for a quota, which does not count from a chunk that no consumer can acknowledge. A
+/// producer that has died within a message would otherwise get all others refused.
+fn slowest_counted(topic: &Topic) -> Option<(&Subscription, Position)> {
+    slowest_by(topic, Subscription::owed_after)
+}
+
+fn slowest_by(
+    topic: &Topic,
+    position: impl Fn(&Subscription, &TopicState) -> Position,
+) -> Option<(&Subscription, Position)> {
     let durable = topic.subs.values(roles::with_backlog);
     let slowest = durable
-        .map(|sub| (sub, sub.mark_delete(&topic.state)))
+        .map(|sub| (sub, position(sub, &topic.state)))
         .min_by_key(|(_, at)| *at);
     slowest.filter(|(_, at)| topic.state.ledgers.entries_between(*at, topic.confirmed) > 0)
 }
@@ -98,7 +111,7 @@ pub(crate) fn slowest_subscription(topic: &Topic) -> Option<(&Subscription, Posi
 fn exceeded(topic: &Topic, kind: BacklogQuotaKind, now: Now) -> Option<QuotaExceeded> {
     let quota = topic.quota.as_ref()?;
     let (limit, policy) = (quota.quotas.limit(kind)?, quota.quotas.get(kind)?.policy);
-    let (sub, from) = slowest_subscription(topic)?;
+    let (sub, from) = slowest_counted(topic)?;
     let ledgers = &topic.state.ledgers;
     let actual = match kind {
         BacklogQuotaKind::Size if !may_reach(topic, from, limit) => return None,
@@ -153,7 +166,7 @@ fn quota_refusal(topic: &mut Topic, now: Now) -> Option<TopicAttachError> {
 /// subscription's update from that cluster, or that cluster's own quota blocks both this cluster's
 /// replicator and its local producers.
 fn awaited_clusters(topic: &Topic) -> Vec<String> {
-    let awaits_update = slowest_subscription(topic).is_some_and(|(sub, _)| {
+    let awaits_update = slowest_counted(topic).is_some_and(|(sub, _)| {
         sub.consumers.is_empty() && replicated_subscriptions::is_replicated(&topic.state, sub)
     });
     replication::listed(topic)
@@ -172,7 +185,7 @@ fn replicates_from(clusters: &[String], producer: &str) -> bool {
 fn measure(topic: &mut Topic, commits: &mut CommitLog) -> bool {
     let head = topic.quota.as_ref().and_then(|quota| {
         let limit = quota.quotas.limit(BacklogQuotaKind::Size)?;
-        let (_, from) = slowest_subscription(topic)?;
+        let (_, from) = slowest_counted(topic)?;
         measure_head(topic, commits, from, limit, quota.head)
     });
     if let Some(quota) = &mut topic.quota {
@@ -186,7 +199,7 @@ fn measure(topic: &mut Topic, commits: &mut CommitLog) -> bool {
 /// a ledger.
 fn awaits_sorted_size(topic: &Topic) -> bool {
     let ledgers = &topic.state.ledgers;
-    let first = slowest_subscription(topic).and_then(|(_, from)| ledgers.next(from));
+    let first = slowest_counted(topic).and_then(|(_, from)| ledgers.next(from));
     let quota = topic
         .quota
         .as_ref()
@@ -200,7 +213,7 @@ fn awaits_sorted_size(topic: &Topic) -> bool {
 fn age_search(topic: &Topic, cx: &mut TopicContext<'_>) -> Option<BacklogAgeSearchState> {
     let quota = topic.quota.as_ref()?;
     let seconds = quota.quotas.limit(BacklogQuotaKind::Age)?;
-    let (_, from) = slowest_subscription(topic)?;
+    let (_, from) = slowest_counted(topic)?;
     let oldest = cx.now.wall_ms.saturating_sub(seconds.saturating_mul(1000));
     let mut search = BacklogAgeSearchState::new(topic, cx, from, oldest);
     if let Some(overdue) = quota.overdue.filter(|_| quota.searched_from <= Some(from)) {
@@ -241,7 +254,7 @@ pub(crate) fn stats(topic: &Topic, now: Now) -> BacklogQuotaStats {
     let Some(quota) = &topic.quota else {
         return BacklogQuotaStats::default();
     };
-    let oldest = |at| Some((slowest_subscription(topic)?.0.name.clone(), at));
+    let oldest = |at| Some((slowest_counted(topic)?.0.name.clone(), at));
     BacklogQuotaStats {
         limit_bytes: quota.quotas.limit(BacklogQuotaKind::Size),
         limit_seconds: quota.quotas.limit(BacklogQuotaKind::Age),

@@ -1,4 +1,8 @@
-//! The last message of a topic. Markers do not count: no consumer receives one, so a reader would wait for it for ever.
+//! The last message of a topic. Markers and chunks that complete no message do not count: no consumer
+//! receives them, so a reader would wait for ever.
+
+use std::ops::Range;
+use std::task::{Poll, ready};
 
 use vela_codec::entry::Entry;
 use vela_log::sorted::REMOVED;
@@ -6,20 +10,92 @@ use vela_log::{LogEntryReadResult, Position};
 
 use super::{CORRUPT, PendingReadStatus, READS_PER_ROUND};
 use crate::admin::AdminResponse;
-use crate::base::chunk::Chunk;
+use crate::base::chunk::{Assembly, Chunk, Progress};
 use crate::base::error_code;
 use crate::base::ledgers::entry_before;
 use crate::topic::commands::ConsumerAndRequestId;
 use crate::topic::{Topic, TopicContext};
 use crate::wire::reply;
 
-/// The entries at the end of the log that were found to be markers, so that they are not read again.
-#[derive(Copy, Clone, Debug)]
+/// Maximum size of the entries that are read to check that a last chunk completes a message, in KiB.
+/// An entry counts as at least one. Beyond this, the message counts as complete.
+const CHECKED_KIB_MAX: usize = 32 << 10;
+
+/// The entries at the end of the log that were found to be no messages, so that they are not read again.
+#[derive(Debug)]
 pub(crate) struct TrailingMarkerEntryRange {
-    /// The entry before the first of the trailing markers; [`Position::EARLIEST`] if there is none.
+    /// The entry before the first of them; [`Position::EARLIEST`] if there is none.
     after: Position,
-    /// The last marker.
     through: Position,
+    check: Option<ChunkCheck>,
+}
+
+/// The check that the latest last chunk has its other chunks. It lacks them if a producer has resent
+/// only the end of a message.
+#[derive(Debug)]
+struct ChunkCheck {
+    last: Position,
+    /// The earliest entry that has been read.
+    at: Position,
+    assembly: Assembly,
+    read_kib: usize,
+    is_complete: Option<bool>,
+}
+
+impl ChunkCheck {
+    /// Continues with at most the given number of `reads`.
+    fn poll(
+        &mut self,
+        topic: &Topic,
+        cx: &mut TopicContext<'_>,
+        reads: &mut Range<usize>,
+    ) -> Poll<bool> {
+        loop {
+            if let Some(is_complete) = self.is_complete {
+                return Poll::Ready(is_complete);
+            }
+            ready!(reads.next().map_or(Poll::Pending, Poll::Ready));
+            let at = entry_before(&topic.state.ledgers, self.at);
+            self.is_complete = match topic.read(cx.commits, at) {
+                LogEntryReadResult::Miss => return Poll::Pending,
+                LogEntryReadResult::Corrupt => Some(true),
+                // The compacted view may have the rest.
+                LogEntryReadResult::Gone => Some(topic.view().is_some()),
+                LogEntryReadResult::Entry(data) => {
+                    (self.at, self.read_kib) = (at, self.read_kib + 1 + (data.len() >> 10));
+                    let own = Chunk::of_entry(&data).filter(|it| it.uuid == self.assembly.uuid);
+                    match own.map_or(Progress::Incomplete, |it| self.assembly.offer(at, it)) {
+                        Progress::Incomplete => (self.read_kib > CHECKED_KIB_MAX).then_some(true),
+                        progress => Some(progress == Progress::Complete),
+                    }
+                }
+            };
+            // Only the verdict is needed.
+            (self.assembly.parts, self.assembly.copies) = Default::default();
+        }
+    }
+}
+
+/// Returns whether the entry at `at` is a chunk that ends no complete message.
+fn is_stray(
+    topic: &Topic,
+    cx: &mut TopicContext<'_>,
+    (at, chunk): (Position, Option<Chunk>),
+    check: &mut Option<ChunkCheck>,
+    reads: &mut Range<usize>,
+) -> Poll<bool> {
+    let Some(chunk) = chunk.filter(|it| it.is_last()) else {
+        return Poll::Ready(chunk.is_some());
+    };
+    check.take_if(|it| it.last != at);
+    let check = check.get_or_insert_with(|| ChunkCheck {
+        last: at,
+        at,
+        assembly: Assembly::new(chunk),
+        read_kib: 0,
+        is_complete: None,
+    });
+    check.poll(topic, cx, reads).map(|is_complete| !is_complete)
 }
 
 /// The result of a search for the last message.
@@ -36,15 +112,15 @@ enum LastMessageResult {
 /// Searches backwards from the last readable entry for the topic's last message. After waiting for
 /// a disk read, the next call continues where this one stopped.
 fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
-    let known = topic.markers.as_deref().copied();
+    let (known, mut check) =
+        (topic.markers.take()).map_or((None, None), |it| (Some((it.after, it.through)), it.check));
     let mut at = topic.last_readable();
     let mut reads = 0..READS_PER_ROUND;
     let found = loop {
         if reads.next().is_none() {
-            topic.mark_dirty(cx.dirty);
             break LastMessageResult::Waiting;
         }
-        if let Some(TrailingMarkerEntryRange { after, through }) = known
+        if let Some((after, through)) = known
             && after < at
             && at <= through
         {
@@ -63,6 +139,11 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
         if !topic.state.ledgers.contains(at) {
             break LastMessageResult::None;
         }
+        // Reading the last chunk again could push the check's next entry out of the cache.
+        let begun = check.as_mut().filter(|it| it.last == at);
+        if begun.is_some_and(|it| it.poll(topic, cx, &mut reads).is_pending()) {
+            break LastMessageResult::Waiting;
+        }
         let data = match topic.read(cx.commits, at) {
             LogEntryReadResult::Entry(data) => data,
             LogEntryReadResult::Miss => break LastMessageResult::Waiting,
@@ -73,16 +154,27 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessageResult {
             .ok()
             .and_then(|entry| entry.metadata_view())
             .unwrap_or_default();
-        let is_inner = Chunk::of(&metadata).is_some_and(|it| !it.is_last());
+        let chunk = Chunk::of(&metadata).filter(|_| metadata.num_messages_in_batch.is_none());
+        let Poll::Ready(is_stray) = is_stray(topic, cx, (at, chunk), &mut check, &mut reads) else {
+            break LastMessageResult::Waiting;
+        };
         // An empty entry is a damaged one that `vela repair` has discarded.
-        if !is_inner && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
+        if !is_stray && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
             break LastMessageResult::At(at, metadata.num_messages_in_batch);
         }
         at = entry_before(&topic.state.ledgers, at);
     };
+    if reads.is_empty() {
+        topic.mark_dirty(cx.dirty);
+    }
     let (after, through) = (at, topic.last_readable());
-    topic.markers =
-        (after < through).then(|| Box::new(TrailingMarkerEntryRange { after, through }));
+    topic.markers = (after < through || check.is_some()).then(|| {
+        Box::new(TrailingMarkerEntryRange {
+            after,
+            through,
+            check,
+        })
+    });
     found
 }
 
