@@ -77,7 +77,7 @@ CONSUMER: ConsumerTable = {
     "RetryEnable": lambda c: c.it.failure == "later",
     "KeySharedPolicy": lambda c: when(c.it.type == "Key_Shared", {"Mode": 1, "HashRanges": choices.hash_range(c)}
                                       if c.it.key_mode == "sticky" else {"AllowOutOfOrderDelivery": c.it.key_mode == "unordered"}),
-    "ReceiverQueueSize": lambda c: when(not waits_for_acks(c), queue_size(c)),
+    "ReceiverQueueSize": lambda c: when(not waits_for_acks(c), choices.queue_size(c)),
     "EnableAutoScaledReceiverQueueSize": [True],
     "NackRedeliveryDelay": lambda c: c.one(100, 500) * MS,
     "NackPrecisionBit": [0, 4],
