@@ -272,7 +272,6 @@ impl Consumer {
             ClientConsumerRequest::HasMessage => {
                 result.and_then(last_ids).map(|(last, mark_delete)| {
                     let more = last.is_some_and(|last| {
-                        // In order of delivery, nothing follows the chunks of an unfinished message.
                         let is_torn = !self.config.subscription_type.is_shared()
                             && !wire.completes_chunks()
                             && self.chunks.is_incomplete_at(last.into());
