@@ -118,7 +118,7 @@ def publish_any(random, client, raw, topic):
 def positions(broker, topic):
     with RawConnection(broker.host, broker.port) as raw:
         raw.connect()
-        raw.subscribe(topic, "idle")
+        raw.subscribe(topic, "vela-copy-test", durable=False, start_message_id={"ledgerId": 2**64 - 1, "entryId": 2**64 - 1})
         raw.flow(1_000_000)
         ids = [frame["message_id"] for frame in raw.messages(get(broker, topic, "internalStats")["numberOfEntries"])]
         raw.request("CLOSE_CONSUMER", consumer_id=1)
