@@ -21,6 +21,8 @@ pub(crate) struct Chunk {
     /// The chunk's number in its message, from 0.
     pub(crate) index: i32,
     is_last: bool,
+    /// The low bits of the publish time, which most clients give to all chunks of a message.
+    pub(crate) time: u16,
 }
 
 /// The hash of a chunked message's uuid.
@@ -53,6 +55,7 @@ impl Chunk {
             uuid: Uuid::of(uuid.as_bytes()),
             index,
             is_last: index == count - 1,
+            time: 0,
         }
     }
 
@@ -64,6 +67,7 @@ impl Chunk {
             uuid: Uuid::of(uuid),
             index: index.max(0),
             is_last: index >= count - 1,
+            time: metadata.publish_time as u16,
         })
     }
 

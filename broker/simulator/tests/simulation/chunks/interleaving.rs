@@ -119,6 +119,8 @@ impl Run {
     fn publish(&mut self, (producer, (number, index, count)): (usize, Part)) {
         let metadata = MessageMetadata {
             partition_key: Some((number % 5).to_string()),
+            // Some clients set the time for each chunk.
+            publish_time: 100 * (number + 1) + (self.seed % 2) * index as u64,
             ..chunk(&producer.to_string(), index, count)
         };
         let text = format!("{number} {index} {count}{:1000}", "");

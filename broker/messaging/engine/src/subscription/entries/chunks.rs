@@ -91,6 +91,9 @@ impl ChunkTable {
         let mut assembly = Assembly::new(last);
         let earlier = self.open_before(last.uuid, at).rev();
         let chunks = earlier.filter_map(|at| Some((at, self.inner.get(&at)?.chunk)));
+        // Dispatch does not read acknowledged entries, one of which may begin this message. So the log
+        // has to decide about a chunk of another time.
+        let chunks = chunks.take_while(|(_, chunk)| chunk.time == last.time);
         let mut steps = chunks.map(|(at, chunk)| assembly.offer(at, chunk));
         let outcome = steps.find(|it| *it != Progress::Incomplete);
         drop(steps);
