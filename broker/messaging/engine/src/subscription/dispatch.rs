@@ -78,8 +78,6 @@ fn acknowledge_hidden(log: &mut TopicLogView<'_>, sub: &mut Subscription, hidden
 enum EntryDispatchEligibility {
     /// The entry is to be delivered, if a consumer can take it.
     Open(EntryDispatchKeys, OutgoingEntry),
-    /// The entry is the last chunk of a message, which is to be delivered in its place.
-    Chunked(EntryDispatchKeys, OutgoingEntry),
     /// The entry is skipped.
     Passed,
     /// The entry cannot be read now, so the subscription waits.
@@ -109,6 +107,7 @@ impl Subscription {
             hidden: Vec::new(),
             discarded: Vec::new(),
             wake_at: None,
+            completes_message: false,
             unreadable: 0,
             compacted: None,
             untouched: None,
@@ -188,6 +187,8 @@ struct DispatchContext<'a, 'l> {
     /// The chunks of incomplete messages, which are acknowledged after the pass.
     discarded: Vec<Position>,
     wake_at: Option<u64>,
+    /// Whether the current entry is the last chunk of a message, which is delivered in its place.
+    completes_message: bool,
     unreadable: u32,
     /// The entry of the compacted view that is being dispatched ([`DispatchedEntrySource::Compacted`]), or
     /// `None` if it is acknowledged.
@@ -274,17 +275,17 @@ impl DispatchContext<'_, '_> {
             }
             let (candidate, mut chosen) = match self.inspect(cx, position, source, now) {
                 EntryDispatchEligibility::Open(candidate, chosen) => (candidate, chosen),
-                EntryDispatchEligibility::Chunked(candidate, last) => {
-                    match self.dispatch_chunked::<SELECTS>(cx, candidate, last, source, now) {
-                        ControlFlow::Continue(()) => continue,
-                        ControlFlow::Break(yields) => return yields,
-                    }
-                }
                 EntryDispatchEligibility::Passed => continue,
                 EntryDispatchEligibility::Yields => return true,
                 EntryDispatchEligibility::Waits if SELECTS && self.evades(source) => continue,
                 EntryDispatchEligibility::Waits => return false,
             };
+            if self.completes_message {
+                match self.dispatch_chunked::<SELECTS>(cx, candidate, chosen, source, now) {
+                    ControlFlow::Continue(()) => continue,
+                    ControlFlow::Break(yields) => return yields,
+                }
+            }
             let Some(choice) = self.choose::<SELECTS>(cx, &candidate, &mut chosen) else {
                 self.pass_unselected(position, source);
                 continue;
@@ -317,6 +318,7 @@ impl DispatchContext<'_, '_> {
         source: DispatchedEntrySource,
         now: Now,
     ) -> ControlFlow<bool> {
+        self.completes_message = false;
         let at = candidate.position;
         match self.choose::<SELECTS>(cx, &candidate, &mut last) {
             None => self.pass_unselected(at, source),
@@ -446,10 +448,13 @@ impl DispatchContext<'_, '_> {
             // The entry's consumers have acknowledged each of its messages.
             return self.ack_hidden_entry(position, source);
         };
-        let candidate = EntryDispatchKeys {
-            position,
-            key_hash: content.key_hash,
-        };
+        if let Some(chunk) = content.chunk.filter(|_| !content.batch)
+            && let Some(passed) = self.gather((position, chunk), source, now)
+        {
+            return passed;
+        }
+        let key_hash = content.key_hash;
+        let candidate = EntryDispatchKeys { position, key_hash };
         let chosen = OutgoingEntry {
             data,
             count: content.count,
@@ -458,13 +463,7 @@ impl DispatchContext<'_, '_> {
             permits,
             ack_set,
         };
-        match content.chunk {
-            // Clients take no batch for a chunk.
-            Some(chunk) if !content.batch && !self.sub.reads_entries() => self
-                .gather((position, chunk), source, now)
-                .unwrap_or(EntryDispatchEligibility::Chunked(candidate, chosen)),
-            _ => EntryDispatchEligibility::Open(candidate, chosen),
-        }
+        EntryDispatchEligibility::Open(candidate, chosen)
     }
 
     #[inline]

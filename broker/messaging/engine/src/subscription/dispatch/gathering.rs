@@ -47,7 +47,7 @@ impl Search {
 }
 
 impl DispatchContext<'_, '_> {
-    /// Returns `None` if the chunk completes a message, which is then dispatched in its place.
+    /// Returns `None` if the chunk is dispatched: for its whole message, or to a copy.
     #[cold]
     pub(super) fn gather(
         &mut self,
@@ -55,12 +55,16 @@ impl DispatchContext<'_, '_> {
         source: DispatchedEntrySource,
         now: Now,
     ) -> Option<EntryDispatchEligibility> {
+        if self.sub.reads_entries() {
+            return None;
+        }
         self.sub.memory.note(1);
         if !chunk.is_last() {
             self.sub.entries.gather(at, chunk, now.ms);
             return Some(self.skip_entry(at, source));
         }
         if self.sub.entries.assemble(at, chunk) {
+            self.completes_message = true;
             return None;
         }
         self.sub.entries.keep_search(Box::new(Search {
