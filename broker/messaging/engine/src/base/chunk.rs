@@ -72,6 +72,7 @@ impl Chunk {
     }
 
     /// Returns `None` if the entry is not a chunk, or is malformed.
+    #[inline(never)]
     pub(crate) fn of_entry(data: &[u8]) -> Option<Self> {
         Chunk::of(&Entry::parse(data).ok()?.metadata_view()?)
     }

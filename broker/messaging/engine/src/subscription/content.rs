@@ -121,7 +121,8 @@ pub(crate) fn content(data: &[u8], hashed: DispatchHashKind) -> EntryContentKind
     EntryContentKind::Messages(EntryMessageInfo {
         count: count.unwrap_or(1).max(1) as u32,
         batch: count.is_some(),
-        chunk: Chunk::of(&metadata),
+        // A chunk is parsed again, so that other entries do not pay for its fields.
+        chunk: metadata.uuid.and_then(|_| Chunk::of_entry(data)),
         key_hash: known_hash.unwrap_or_else(|| key_hash(&metadata)),
         deliver_at: metadata
             .deliver_at_time
