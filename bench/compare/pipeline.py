@@ -77,10 +77,16 @@ def ack_ids(ids: Iterable[bytes], more: bytes = b"", consumer: bytes = b"\x01") 
     return frame(base_command("ACK", b"\x1a".join([b"\x08%b\x10\x00" % consumer, *ids]) + more))
 
 
+def consumer_and_id(message: bytes) -> tuple[bytes, bytes]:
+    """The fields with which a MESSAGE begins, as `ack_ids` takes them."""
+    end = 10 if message[9] < 0x80 else wire.read_varint(message, 9)[1]
+    return message[9:end], message[end + 1 : end + 2 + message[end + 1]]
+
+
 def ack(message: bytes, more: bytes = b"") -> bytes:
-    """The individual ACK of a MESSAGE, which begins with the consumer and the id. `more` is further encoded fields."""
-    _, end = wire.read_varint(message, 9)
-    return ack_ids([message[end + 1 : end + 2 + message[end + 1]]], more, message[9:end])
+    """The individual ACK of a MESSAGE. `more` is further encoded fields."""
+    consumer, message_id = consumer_and_id(message)
+    return ack_ids([message_id], more, consumer)
 
 
 class Pipeline:

@@ -3,7 +3,7 @@
 import argparse
 import os
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,15 +66,22 @@ class Vela:
 
 
 @contextmanager
+def new_database(parent: Path, cpus: Iterable[int], settings: Mapping[str, str] | None = None) -> Iterator[Postgres]:
+    """A primary and two standbys."""
+    with new_folder(parent) as folder:
+        folder.chmod(0o755)  # PostgreSQL may run as another user.
+        with Postgres(folder / "postgres", cpus=cpus, settings=settings) as database:
+            database.recycle_log()
+            os.sync()  # Otherwise its new files are written out during a run.
+            yield database
+
+
+@contextmanager
 def vela(args: argparse.Namespace, parent: Path, *flags: str) -> Iterator[Vela]:
     """The database keeps its files below `parent`. The journal is in it when the block begins."""
     with ExitStack() as stack:
         with on_cpus(*args.server_cpus):
-            folder = stack.enter_context(new_folder(parent))
-            folder.chmod(0o755)  # PostgreSQL may run as another user.
-            database = stack.enter_context(Postgres(folder / "postgres", cpus=args.server_cpus, settings=dict(args.database_setting)))
-            database.recycle_log()
-            os.sync()  # Otherwise its new files are written out during a run.
+            database = stack.enter_context(new_database(parent, args.server_cpus, dict(args.database_setting)))
             minio = stack.enter_context(new_minio(args.bucket_dir))
             flags = (*flags, *args.vela_arguments)
             cluster = stack.enter_context(new_cluster(args.vela, minio, *flags, proxies=True, database=database))

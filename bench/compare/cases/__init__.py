@@ -30,4 +30,5 @@ CASES = {
     "costs": "the memory of a topic, a subscription, a client and so on",
     "transaction-hour": "whether memory is level during an hour of transactions",
     "client": "the Rust client beside the official Python client",
+    "features": "every feature through every interface, at two sizes, on one broker and in a cluster, beside Pulsar",
 }
