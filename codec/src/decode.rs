@@ -118,6 +118,13 @@ impl Frame {
             .unwrap_or_default()
     }
 
+    /// Returns whether bytes follow the command, as the entry of a SEND does.
+    #[inline]
+    #[must_use]
+    pub fn has_rest(&self) -> bool {
+        self.buf.len() > SIZE_FIELD + self.command_len
+    }
+
     /// Returns [`rest`](Self::rest) as `Bytes`, which keep the underlying buffer alive.
     #[must_use]
     pub fn rest_bytes(&self) -> Bytes {

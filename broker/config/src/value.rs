@@ -59,6 +59,24 @@ impl Value for Option<u16> {
     }
 }
 
+/// A number that the broker chooses unless it is set.
+impl Value for Option<u64> {
+    fn parse(text: &str, range: Option<(u64, u64)>) -> Option<Self> {
+        if text.eq_ignore_ascii_case("auto") {
+            return Some(None);
+        }
+        u64::parse(text, range).map(Some)
+    }
+
+    fn show(&self) -> String {
+        self.map_or("auto".to_owned(), |number| number.to_string())
+    }
+
+    fn allowed(range: Option<(u64, u64)>) -> String {
+        format!("auto, or {}", u64::allowed(range))
+    }
+}
+
 /// A limit that -1 turns off, as in Pulsar.
 impl Value for i64 {
     fn parse(text: &str, range: Option<(u64, u64)>) -> Option<Self> {

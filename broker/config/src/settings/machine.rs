@@ -32,8 +32,9 @@ macro_rules! machine { ($($before:tt)*) => { settings! { $($before)*
     "corePorts";
 
     /// Maximum time that input on a lightly loaded connection waits to be read together with other
-    /// connections. 0: lowest latency, highest CPU cost per message.
-    tick_us: u64 = 2000,
+    /// connections. auto: no wait below about 2,200 messages per second and core, and 2 ms from
+    /// 10,000 on. 0: lowest latency, highest CPU cost per message.
+    tick_us: Option<u64> = None,
     "tickUs" in 0..=10000 as "microseconds";
 
     /// Size of one segment file of the log. Segments are smaller on a volume that cannot hold 16 of

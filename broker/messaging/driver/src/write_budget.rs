@@ -8,12 +8,14 @@
 
 use std::collections::BTreeMap;
 
-/// The write budget: maximum number of small log writes per second across all shards.
-const WRITES_MAX: u64 = 2000;
-/// The range of the sealing interval (the minimum time between a shard's small log writes), in
-/// milliseconds. A shorter interval would save no more writes than the default batching of socket
-/// reads (`--tick-us`) already does.
-const INTERVAL_MIN_MS: u64 = 3;
+/// The write budget: maximum number of small log writes per second across all shards. A standard
+/// cloud volume allows 3,000, and background jobs need some of those.
+const WRITES_MAX: u64 = 2500;
+/// The most small writes per second that one shard counts with. A core's tick keeps a shard below
+/// this rate, unless its clients wait for their receipts.
+const WRITES_OF_SHARD: u64 = 2250;
+/// The longest sealing interval (the minimum time between a shard's small log writes), in
+/// milliseconds.
 const INTERVAL_MAX_MS: u64 = 10;
 /// The length of one period over which small log writes and the message rate are measured, in
 /// milliseconds.
@@ -100,7 +102,7 @@ impl WalWriteIntervalController {
             .sum();
         let Some(spaced) = &mut self.spaced else {
             let interval_ms = self.fitting_interval(took_ms);
-            if interval_ms >= INTERVAL_MIN_MS && now_ms >= self.retry_at_ms && rate > 0 {
+            if interval_ms > 0 && now_ms >= self.retry_at_ms && rate > 0 {
                 self.spaced = Some(BlockFlushIntervalState {
                     interval_ms,
                     free_rate: rate,
@@ -129,9 +131,12 @@ impl WalWriteIntervalController {
     fn fitting_interval(&self, took_ms: u64) -> u64 {
         let fits = |interval_ms: &u64| {
             let rates = self.writes.values().map(|count| count * 1000 / took_ms);
-            rates.map(|rate| rate.min(1000 / interval_ms)).sum::<u64>() <= WRITES_MAX
+            let most = 1000_u64
+                .checked_div(*interval_ms)
+                .unwrap_or(WRITES_OF_SHARD);
+            rates.map(|rate| rate.min(most)).sum::<u64>() <= WRITES_MAX
         };
-        (1..INTERVAL_MAX_MS).find(fits).unwrap_or(INTERVAL_MAX_MS)
+        (0..INTERVAL_MAX_MS).find(fits).unwrap_or(INTERVAL_MAX_MS)
     }
 }
 
@@ -165,8 +170,10 @@ mod tests {
         let mostly_quiet = [&[500; 5][..], &[10; 11]].concat();
         for (rates, wanted_ms) in [
             (&[9000][..], 0),
-            (&[900; 4], 0),
-            (&[400; 16], 8),
+            (&[600; 4], 0),
+            (&[2000; 2], 1),
+            (&[900; 4], 2),
+            (&[400; 16], 7),
             (&mostly_quiet, 3),
             (&[20; 64], 0),
             (&[200; 64], 10),

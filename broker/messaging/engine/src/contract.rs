@@ -269,6 +269,14 @@ pub trait PerCoreBrokerEngine: 'static {
     fn follows_commits(&self) -> bool {
         false
     }
+
+    /// Returns whether background work is pausing only to leave the core to clients.
+    fn has_paced_work(&self) -> bool {
+        false
+    }
+
+    /// Lets that work continue in the next event loop iteration, because the core has no other.
+    fn hasten_paced_work(&mut self) {}
     /// Starts a graceful shutdown: accepts no new work, and finishes the work in flight.
     fn shutdown(&mut self);
     /// Whether everything appended to the log is committed and answered.

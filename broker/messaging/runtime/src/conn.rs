@@ -4,7 +4,7 @@ use super::connection_limits::ConnectionLimitPermit;
 use super::contract::{ConnId, Now, PerCoreBrokerEngine};
 use super::floods::FloodHistory;
 use super::memory::{ConnInboundMemoryState, SocketReadBuffer};
-use super::pace::ConnFrameArrivalPattern;
+use super::pace::{ConnFrameArrivalPattern, SocketReadCounts};
 use super::portion::{ConnReadQuota, READ_BUDGET};
 use super::post::AcceptedSocket;
 use super::raw;
@@ -266,10 +266,10 @@ impl Conn {
         &mut self,
         engine: &mut E,
         accounting: Option<&Arc<dyn Accounting>>,
-        frames: &mut usize,
+        counts: &mut SocketReadCounts,
         now: Now,
     ) -> FrameProcessingResult {
-        let mut fed = self.hand_over(engine, accounting, frames, now);
+        let mut fed = self.hand_over(engine, accounting, counts, now);
         if self.unauthenticated.is_some() {
             fed = self.check_unauthenticated(engine, fed);
         }
@@ -312,7 +312,7 @@ impl Conn {
         &mut self,
         engine: &mut E,
         accounting: Option<&Arc<dyn Accounting>>,
-        frames: &mut usize,
+        counts: &mut SocketReadCounts,
         now: Now,
     ) -> FrameProcessingResult {
         let Some(id) = self.id else {
@@ -330,7 +330,8 @@ impl Conn {
             }
             match self.decoder.next_frame() {
                 Ok(Some(frame)) => {
-                    *frames += 1;
+                    counts.frames += 1;
+                    counts.sends += usize::from(frame.has_rest());
                     self.portion.frame();
                     engine.frame(id, frame, now);
                 }

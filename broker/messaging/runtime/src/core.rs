@@ -16,12 +16,11 @@ use super::contract::{
 };
 use super::longest_turn::{LongestEventLoopIterationTracker, thread_cpu_us};
 use super::memory::{PerCoreInboundMemory, SharedInboundMemoryState};
-use super::pace::SocketReadBatcher;
+use super::pace::{SocketReadBatcher, SocketReadCounts};
 use super::placement::ConnectionToCoreBalancer;
 use super::post::{AcceptedSocket, CpuCoreMailboxes};
 use super::queues::{ConnWorkQueues, STRETCH_US};
 use super::reactor::{Reactor, ReactorEvent, SocketCallBatch, SocketToken};
-use super::reading::SocketReadCounts;
 use super::trickle::SlowSenderCheckQueue;
 use rustix::net::Shutdown;
 use slab::Slab;
@@ -77,7 +76,7 @@ enum CpuCoreLifecycleStage {
 pub(super) struct CpuCoreStartParams {
     pub(super) id: CoreId,
     pub(super) clock: MonotonicClock,
-    pub(super) tick_us: u64,
+    pub(super) tick_us: Option<u64>,
     pub(super) intake: Arc<SharedInboundMemoryState>,
     pub(super) metrics: Arc<Mutex<PerCoreMetrics>>,
 }
@@ -221,7 +220,8 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             self.engine.run_timers(now);
             worked = true;
         }
-        if self.pace.begin(self.clock.us()) {
+        let is_tick = self.pace.ticks() && self.pace.begin(self.clock.us());
+        if is_tick {
             self.take_ticked();
         }
         self.read_due(now);
@@ -234,7 +234,7 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
         worked |= self.run_rounds(now, began_us);
         self.settle_memory();
         let us = self.clock.us();
-        let SocketReadCounts { frames, bytes } = mem::take(&mut self.read_counts);
+        let input @ SocketReadCounts { frames, bytes, .. } = mem::take(&mut self.read_counts);
         let work = self.engine.take_work() + frames + (bytes >> 10);
         self.turns.largest_work = self.turns.largest_work.max(work as u64);
         self.turns.micros.record(us - began_us);
@@ -245,9 +245,8 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             self.turns.frames.record(frames as u64);
             self.turns.bytes.record(bytes as u64);
         }
-        if bytes > 0 || self.pace.ticks() {
-            self.pace.suit_database(self.engine.follows_commits());
-            self.pace.turn(frames, bytes, us);
+        if bytes > 0 || is_tick {
+            self.pace.record(input, self.engine.follows_commits(), us);
             if !self.pace.ticks() {
                 self.take_ticked();
             }
@@ -309,11 +308,17 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
     /// Sleeps until an event arrives or a deadline is due.
     fn sleep(&mut self) {
         let busy = self.more || self.queues.has_work() || self.may_read_floods();
-        let time = match busy || !self.post.try_sleep(self.id) {
-            true => Some(Duration::ZERO),
-            false => self.pause_us().map(Duration::from_micros),
-        };
-        self.reactor.wait(time, &mut self.ready);
+        if busy || !self.post.try_sleep(self.id) {
+            return self.reactor.wait(Some(Duration::ZERO), &mut self.ready);
+        }
+        if !self.engine.has_paced_work() {
+            let time = self.pause_us().map(Duration::from_micros);
+            return self.reactor.wait(time, &mut self.ready);
+        }
+        self.reactor.wait(Some(Duration::ZERO), &mut self.ready);
+        if self.ready.is_empty() {
+            self.engine.hasten_paced_work();
+        }
     }
 
     /// Returns the microseconds until the next deadline, if there is one.

@@ -22,7 +22,7 @@ pub(super) struct CpuCoresConfig {
     /// One entry per core: the CPU that the core is pinned to, if any.
     pub(super) cpus: Vec<Option<usize>>,
     pub(super) reactor: ReactorKind,
-    pub(super) tick_us: u64,
+    pub(super) tick_us: Option<u64>,
     pub(super) clock: MonotonicClock,
     pub(super) intake: Arc<SharedInboundMemoryState>,
 }
@@ -32,7 +32,7 @@ impl CpuCoresConfig {
     pub(super) fn new(
         cpus: Vec<Option<usize>>,
         reactor: ReactorKind,
-        tick_us: u64,
+        tick_us: Option<u64>,
         intake: &Arc<SharedInboundMemoryState>,
     ) -> Self {
         Self {

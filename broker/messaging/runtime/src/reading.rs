@@ -31,13 +31,6 @@ const BULK_IF_BEHIND: usize = 32 * 1024;
 /// queued.
 const BULK_PER_TURN_US: u64 = 100;
 
-/// The frames and bytes read in one event loop iteration.
-#[derive(Debug, Default)]
-pub(super) struct SocketReadCounts {
-    pub(super) frames: usize,
-    pub(super) bytes: usize,
-}
-
 #[inline]
 fn is_bulk(conn: &Conn, is_behind: bool) -> bool {
     let least = if is_behind { BULK_IF_BEHIND } else { BULK };
@@ -507,9 +500,9 @@ impl<E: PerCoreBrokerEngine, S: PerCoreStorageIo<E>> PerCoreEventLoop<E, S> {
             return;
         };
         let accounting = self.memory.accounting();
-        let frames = &mut self.read_counts.frames;
-        let before = *frames;
-        if conn.feed(&mut self.engine, accounting, frames, now) == FrameProcessingResult::Broken {
+        let counts = &mut self.read_counts;
+        let before = counts.frames;
+        if conn.feed(&mut self.engine, accounting, counts, now) == FrameProcessingResult::Broken {
             self.drop_conn(key, now);
         } else {
             if self.read_counts.frames > before {

@@ -12,7 +12,7 @@ use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use vela_limiter::{Account, Charge, Kind, Owner};
-use vela_log::{Position, SequentialReadHint, TopicState};
+use vela_log::{Position, SequentialReadHint, ShardLogConfig, TopicState};
 
 /// Bytes that a compaction appends before waiting for the log to commit. This bounds the delay that
 /// compaction adds to a publish.
@@ -22,6 +22,15 @@ const KEYS_MIN: usize = 1 << 20;
 /// How long the chunks of an incomplete message are kept while its last chunk is missing, in
 /// milliseconds.
 const ABANDONED_MS: u64 = 24 * 3_600_000;
+
+/// Returns the bytes that a compaction may have uncommitted. A commit to a bucket takes about as
+/// long for any size, so only the room that publishes need in the log limits the window there.
+fn write_window(log: &ShardLogConfig) -> usize {
+    match log.beat_ms {
+        0 => WRITE_WINDOW,
+        _ => WRITE_WINDOW.max(log.budget_bytes / 4),
+    }
+}
 
 /// Read and write statistics of a topic's compactions.
 #[derive(Default)]
@@ -154,11 +163,12 @@ impl CompactionRunState {
         step: &mut CompactionContext<'_>,
         budget: &mut i64,
     ) -> Result<(), CompactionPauseReason> {
+        let window = write_window(step.commits.log.config());
         while *budget > 0 {
             let written = self.is_written(step);
             match self.phase {
                 CompactionPhase::Learn => self.learn(step)?,
-                CompactionPhase::Copy if self.window.bytes >= WRITE_WINDOW => {
+                CompactionPhase::Copy if self.window.bytes >= window => {
                     return Err(CompactionPauseReason::Write);
                 }
                 CompactionPhase::Copy => self.copy(step)?,

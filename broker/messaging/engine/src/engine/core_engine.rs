@@ -196,6 +196,14 @@ impl PerCoreBrokerEngine for Engine {
         self.cx.sealing.follows_commits()
     }
 
+    fn has_paced_work(&self) -> bool {
+        self.host.common.limits.compactor.is_paused()
+    }
+
+    fn hasten_paced_work(&mut self) {
+        self.host.common.limits.compactor.hasten();
+    }
+
     fn shutdown(&mut self) {
         self.cx.is_stopping = true;
         self.host

@@ -1,5 +1,5 @@
 //! Schedules and paces a core's compactions: one pass runs at a time, with a bounded amount of work
-//! per millisecond.
+//! per millisecond unless the core is otherwise idle.
 
 use std::collections::VecDeque;
 
@@ -62,6 +62,16 @@ impl CompactionScheduler {
     pub(crate) fn pause(&mut self) {
         let debt = self.budget.min(0) / BUDGET;
         self.resume_at = Some(self.refilled_ms + 1 + debt.unsigned_abs());
+    }
+
+    /// Returns whether the running compaction waits only for its budget.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.resume_at.is_some() && !self.queue.is_empty() && !self.stopped
+    }
+
+    /// Refills the budget early, and ends the pause.
+    pub(crate) fn hasten(&mut self) {
+        (self.budget, self.resume_at) = (BUDGET, Some(0));
     }
 
     /// Pauses the running compaction until a write to its topic's log completes.

@@ -399,7 +399,7 @@ impl<M: Send + 'static> Running<M> {
         let cpus = (0..cores as usize)
             .map(|n| allowed[n % allowed.len()])
             .collect();
-        let common = CpuCoresConfig::new(cpus, kind, tick_us, &intake);
+        let common = CpuCoresConfig::new(cpus, kind, Some(tick_us), &intake);
         let post = Arc::new(CpuCoreMailboxes::new(cores));
         let parts = (0..cores)
             .map(|core| {

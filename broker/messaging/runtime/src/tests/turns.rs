@@ -31,7 +31,7 @@ fn core(kind: ReactorKind) -> (PerCoreEventLoop<Echo, NoStorage>, Arc<EchoPost>)
     let setup = CpuCoreStartParams {
         id: 0,
         clock: MonotonicClock::start(),
-        tick_us: 500,
+        tick_us: Some(500),
         intake: Server::intake(Mode::Tracking, 0, 30_000),
         metrics: Arc::default(),
     };
