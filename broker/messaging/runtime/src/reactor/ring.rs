@@ -56,6 +56,8 @@ impl IoUringReactor {
         let ring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
+            // With this flag, a call that does not wait still collects the completions that are due.
+            .setup_taskrun_flag()
             .setup_submit_all()
             .build(ENTRIES)
             // Kernels before Linux 6.1 lack these setup flags.
@@ -242,11 +244,11 @@ impl IoUringReactor {
             let bell = Arc::clone(&self.bell);
             self.poll(bell.as_fd(), libc::POLLIN, BELL);
         }
-        let time = match self.early.is_empty() && self.overflow.is_empty() {
-            true => time,
-            false => Some(Duration::ZERO),
-        };
-        self.enter(1, time);
+        // A timeout of zero would still start a timer, and give up the CPU until it expires.
+        match self.early.is_empty() && self.overflow.is_empty() && time != Some(Duration::ZERO) {
+            true => self.enter(1, time),
+            false => self.enter(0, None),
+        }
         self.reap(&mut []);
         ready.append(&mut self.early);
     }
