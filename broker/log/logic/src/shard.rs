@@ -79,6 +79,8 @@ pub struct ShardLog {
     config: ShardLogConfig,
     pool: BufferPool,
     open: Option<BlockBuilder>,
+    /// Number of the open block's records that are acknowledgments.
+    open_acks: u32,
     /// Number of the log block that is being filled or, if there is none, of the next one.
     open_seq: u64,
     /// The finished (sealed) but uncommitted log blocks, which are all blocks after `committed` and
@@ -124,6 +126,7 @@ impl ShardLog {
             config,
             pool: BufferPool::new(epoch, config.pool_bytes),
             open: None,
+            open_acks: 0,
             open_seq: next_seq,
             uncommitted: VecDeque::new(),
             uncommitted_bytes: 0,
@@ -201,6 +204,11 @@ impl ShardLog {
         let appended =
             self.append_framed(&head, record.payload(), RecordPayloadKind::Unverified, max);
         self.head = head;
+        let is_ack = matches!(
+            record,
+            LogRecord::Acked { .. } | LogRecord::MarkDeleted { .. }
+        );
+        self.open_acks += u32::from(is_ack && appended.is_ok());
         appended
     }
 
@@ -348,6 +356,7 @@ impl ShardLog {
         self.cache.insert(block.clone(), true);
         self.uncommitted.push_back(block);
         self.open_seq += 1;
+        self.open_acks = 0;
         self.check_numbers();
     }
 

@@ -10,6 +10,7 @@
 
 mod access;
 mod ack_runs;
+mod ack_writes;
 mod actor;
 mod actor_responses;
 mod authentication;

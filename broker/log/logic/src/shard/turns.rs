@@ -45,6 +45,11 @@ impl ShardLog {
         self.open.is_some()
     }
 
+    /// Returns whether there is an open block, and it holds nothing but acknowledgments.
+    pub fn has_only_acks(&self) -> bool {
+        (self.open.as_ref()).is_some_and(|it| it.records() == self.open_acks)
+    }
+
     /// Returns whether the open block holds at least [`WORTH_A_WRITE`] bytes.
     pub fn is_worth_a_write(&self) -> bool {
         self.open

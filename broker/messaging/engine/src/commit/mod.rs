@@ -58,6 +58,9 @@ use vela_log::{AckedId, CursorId, LogRecord, Position, ShardLog, TopicId, TopicS
 const IDS_PER_RECORD: usize = 4096;
 /// Maximum number of responses waiting for a commit in one shard. Beyond that, connections that add more are throttled.
 pub(crate) const MAX_PENDING: usize = 65_536;
+/// How long acknowledgments that nobody awaits wait for other records to share their write, in
+/// milliseconds. After a crash within this time, their messages are delivered again.
+const ACK_DELAY_MS: u64 = 10;
 /// The error message for a shard that has failed permanently.
 pub(crate) const BROKEN: &str = "the log cannot be written; the broker's own log names the cause";
 const DISK_FULL: &str =
@@ -181,6 +184,8 @@ pub(crate) struct CommitLog {
     answers: usize,
     /// The sequence number of the log block that contains the newest record.
     last_seq: u64,
+    /// The last block that held only acknowledgments, and the time until which it stays open.
+    deferred_acks: (u64, u64),
     held: BTreeSet<ClientSessionRef>,
     failure: Option<WalError>,
     /// The last block in flight when a log write failed. A transient failure is over once that block is committed.
@@ -232,6 +237,7 @@ impl CommitLog {
             budget,
             pending: VecDeque::new(),
             answers: 0,
+            deferred_acks: (0, 0),
             held: BTreeSet::new(),
             failure: None,
             failed_at: 0,
@@ -325,6 +331,20 @@ impl CommitLog {
             });
             rest = behind;
         }
+    }
+
+    /// Returns the time until which the open block stays open, if it holds only acknowledgments that
+    /// nobody awaits.
+    pub(crate) fn defer_acks(&mut self, now_ms: u64) -> Option<u64> {
+        let open = self.log.open_seq();
+        let is_awaited = self.pending.back().is_some_and(|(seq, _)| *seq == open);
+        if !self.log.has_only_acks() || is_awaited || self.log.is_worth_a_write() {
+            return None;
+        }
+        if self.deferred_acks.0 != open {
+            self.deferred_acks = (open, now_ms + ACK_DELAY_MS);
+        }
+        Some(self.deferred_acks.1).filter(|until| now_ms < *until)
     }
 
     /// Queues the receipt of a SEND whose entry is in block `seq`. The receipt also waits for any attributes logged after the entry.

@@ -110,7 +110,7 @@ pub(crate) struct Shard {
     rereading: bool,
     damage: DamagedDataTracker,
     /// The time at which the log's open block is sealed for writing, if it is waiting for the log's
-    /// write interval.
+    /// write interval, or for records to join its acknowledgments.
     beat_at: Option<u64>,
     /// The destination, if the shard is moving. A moving shard finishes its pending work, and
     /// accepts no new work.

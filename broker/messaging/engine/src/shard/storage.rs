@@ -113,6 +113,7 @@ impl Shard {
             self.flush_idle(cx);
         }
         let reads = !is_draining || self.reads_in_drain(cx.now.ms);
+        let deferred_until = self.commits.defer_acks(cx.now.ms);
         let (number, log, effects) = (
             self.commits.number,
             &mut self.commits.log,
@@ -120,6 +121,9 @@ impl Shard {
         );
         if is_draining {
             log.end_turn();
+        } else if deferred_until.is_some() {
+            log.end_turn_unsealed();
+            self.beat_at = deferred_until;
         } else {
             self.beat_at = cx.engine.sealing.end_turn(number, log, cx.now);
         }
