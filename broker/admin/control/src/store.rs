@@ -18,9 +18,8 @@ use vela_metadata::{JsonDocument, Table};
 
 /// Maximum number of attempts of a conditional write that conflicts with other writers.
 pub(crate) const TRIES: usize = 16;
-/// Number of metadata keys that one call deletes concurrently. In a cluster, each deletion waits
-/// for a write to the broker's write-ahead log in the object store.
-const AT_ONCE: usize = 32;
+/// Number of metadata keys that one call deletes concurrently, so that they share commits.
+const AT_ONCE: usize = 64;
 /// The standard error message for a namespace that does not exist.
 pub const NO_NAMESPACE: &str = "Namespace does not exist";
 

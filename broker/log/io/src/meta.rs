@@ -102,6 +102,20 @@ impl LocalMetadataError {
     }
 }
 
+/// A change of one key.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyChange<'a> {
+    /// The key to change.
+    pub key: &'a str,
+    /// The new value, or `None` to delete the key.
+    pub value: Option<&'a Bytes>,
+    /// The version that the key must have, if any.
+    pub expected: Option<u64>,
+}
+
+/// The outcome of a [`KeyChange`]: the key's new version, which is 0 after a deletion.
+pub type KeyChangeResult = Result<u64, LocalMetadataError>;
+
 /// A metadata store. Every change is synced when the call returns.
 pub trait LocalMetadataStore: Send {
     /// Returns the value and version of `key`, or `None` if the key does not exist.
@@ -128,6 +142,19 @@ pub trait LocalMetadataStore: Send {
     /// Deletes a key. Returns `Conflict` if `expected` is given and differs from the key's version,
     /// and `Absent` if the key does not exist.
     fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), LocalMetadataError>;
+
+    /// Makes the changes in order, with as few syncs as the store can. A change that is refused
+    /// does not affect the others. After a storage failure, all are rolled back.
+    fn change_all(
+        &mut self,
+        changes: &[KeyChange<'_>],
+    ) -> Result<Vec<KeyChangeResult>, LocalMetadataError> {
+        let outcomes = changes.iter().map(|it| match it.value {
+            Some(value) => self.put(it.key, value.clone(), it.expected),
+            None => self.delete(it.key, it.expected).map(|()| 0),
+        });
+        Ok(outcomes.collect())
+    }
 
     /// Allocates a new epoch number for opening a shard's log, starting at 1 and higher than all
     /// earlier ones. The number is synced before it is returned.

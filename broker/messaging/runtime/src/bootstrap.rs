@@ -26,7 +26,7 @@ const NAMESPACES: [&str; 3] = ["public/default", "public/functions", "pulsar/sys
 /// The tenants of the namespaces that a new data directory gets.
 const TENANTS: [&str; 2] = ["public", "pulsar"];
 /// Maximum number of queued metadata requests from all cores.
-const META_REQUESTS: usize = 1024;
+const META_REQUESTS: usize = 2048;
 
 /// The dynamic setting overrides that were stored during earlier runs, keyed by setting name.
 type StoredSettingOverrides = BTreeMap<String, String>;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::backend::{RESERVE, RedbBackendFlags, RedbFaultInjectionPoint};
-use super::file::CACHE_BYTES;
+use super::file::{CACHE_BYTES, MetadataDbFile};
 use super::*;
 
 fn new_path() -> (tempfile::TempDir, PathBuf) {
@@ -328,4 +328,101 @@ fn the_service_reports_a_failed_disk_serves_reads_and_recovers_by_itself() {
         std::thread::sleep(Duration::from_millis(20));
     }
     request(&service, put("b")).unwrap();
+}
+
+/// Queues the requests behind one whose answer blocks the service, and returns their results.
+fn as_one_group(
+    service: &LocalMetadataService,
+    requests: Vec<LocalMetadataRequest>,
+) -> Vec<LocalMetadataResult> {
+    let (release, released) = crossbeam_channel::bounded::<()>(0);
+    let first = LocalMetadataRequest::Get { key: "a".into() };
+    service
+        .request(first, move |_| _ = released.recv())
+        .unwrap();
+    let (sender, results) = crossbeam_channel::unbounded();
+    for request in requests {
+        let sender = sender.clone();
+        let done = move |result| sender.send(result).unwrap();
+        service.request(request, done).unwrap();
+    }
+    drop((release, sender));
+    results.iter().collect()
+}
+
+fn delete(key: &str) -> LocalMetadataRequest {
+    let (key, expected) = (key.into(), None);
+    LocalMetadataRequest::Delete { key, expected }
+}
+
+#[test]
+fn queued_changes_share_a_commit_and_are_refused_one_by_one() {
+    use LocalMetadataResponse::{Deleted, Version};
+    let (_dir, path) = new_path();
+    let meta = RedbMetadataStore::open(&path).unwrap();
+    let service = LocalMetadataService::spawn(Box::new(meta), 16).unwrap();
+    let commits = || {
+        let file = MetadataDbFile::load(&path).unwrap().unwrap();
+        file.counters().commits
+    };
+    let before = commits();
+    let changes = vec![
+        put("a"),
+        put("a"),
+        delete("b"),
+        put("b"),
+        delete("a"),
+        put("a"),
+    ];
+    let (key, expected, found) = ("a".into(), 0, 1);
+    assert_eq!(
+        as_one_group(&service, changes),
+        [
+            Ok(Version(1)),
+            Err(LocalMetadataError::Conflict {
+                key,
+                expected,
+                found
+            }),
+            Err(LocalMetadataError::Absent("b".into())),
+            Ok(Version(2)),
+            Ok(Deleted),
+            Ok(Version(3)),
+        ]
+    );
+    assert_eq!(commits(), before + 1);
+}
+
+#[test]
+fn a_group_whose_commit_fails_at_any_call_is_undone_and_repeated() {
+    use LocalMetadataResponse::{Deleted, Version};
+    for failing in 0.. {
+        let (_dir, path) = new_path();
+        let mut meta = RedbMetadataStore::open(&path).unwrap();
+        meta.put("old", "v".into(), None).unwrap();
+        let (has_failed, mut calls) = (Arc::new(AtomicBool::new(false)), 0..);
+        let failed = Arc::clone(&has_failed);
+        inject(&meta.control, move |_| {
+            let fails = calls.next() == Some(failing);
+            failed.fetch_or(fails, Ordering::Relaxed);
+            fails.then_some(libc::EIO)
+        });
+        let service = LocalMetadataService::spawn(Box::new(meta), 16).unwrap();
+        let changes = vec![put("a"), delete("old"), delete("a"), put("b")];
+        let results = as_one_group(&service, changes);
+        assert!(
+            matches!(
+                results[..],
+                [Ok(Version(_)), Ok(Deleted), Ok(Deleted), Ok(Version(_))]
+            ),
+            "call {failing}: {results:?}"
+        );
+        let was_hit = has_failed.load(Ordering::Relaxed);
+        drop(service);
+        let keys = RedbMetadataStore::open(&path).unwrap().list("").unwrap();
+        assert_eq!(Vec::from_iter(keys.iter().map(|it| &it.0[..])), ["b"]);
+        if !was_hit {
+            return assert!(failing > 2);
+        }
+    }
 }

@@ -20,7 +20,10 @@ use super::backend::RedbBackendFlags;
 use super::file::{
     MetadataDbFile, MetadataStoreCounters, RedbKeyValueTable, classify, sync_parent,
 };
-use super::{LocalMetadataError, LocalMetadataStore, VersionedValue, check_size, check_version};
+use super::{
+    KeyChange, KeyChangeResult, LocalMetadataError, LocalMetadataStore, VersionedValue, check_size,
+    check_version,
+};
 
 /// Returns the paths of the store at `path` and of its copy, in the order in which they are
 /// written.
@@ -52,10 +55,6 @@ pub struct RedbMetadataStore {
 
 /// Keys and their values; `None` stands for a key that does not exist.
 type MetadataValueUpdates = BTreeMap<String, Option<VersionedValue>>;
-
-fn one(key: &str, value: Option<VersionedValue>) -> MetadataValueUpdates {
-    MetadataValueUpdates::from([(key.to_owned(), value)])
-}
 
 /// The key changes and new counters of one metadata transaction.
 #[derive(Debug)]
@@ -152,6 +151,20 @@ impl RedbMetadataStore {
             new.insert(key, Some(VersionedValue { value, version }));
         }
         self.write(new, old, counters)
+    }
+
+    fn change(
+        &mut self,
+        key: &str,
+        value: Option<&Bytes>,
+        expected: Option<u64>,
+    ) -> KeyChangeResult {
+        let outcomes = self.change_all(&[KeyChange {
+            key,
+            value,
+            expected,
+        }])?;
+        outcomes.into_iter().sum()
     }
 
     /// Runs `read` on the metadata file or, if that is closed, on its redundant copy. Closes the
@@ -255,6 +268,25 @@ impl RedbMetadataStore {
     }
 }
 
+/// Fails if a key that has the value `before` may not be changed in this way.
+fn check_change(
+    change: &KeyChange<'_>,
+    before: Option<&VersionedValue>,
+) -> Result<(), LocalMetadataError> {
+    if let Some(value) = change.value {
+        check_size(change.key, value)?;
+    }
+    check_version(
+        change.key,
+        before.map_or(0, |it| it.version),
+        change.expected,
+    )?;
+    match change.value.is_none() && before.is_none() {
+        true => Err(LocalMetadataError::Absent(change.key.into())),
+        false => Ok(()),
+    }
+}
+
 /// Returns whether the copy has more commits than `meta.redb`. The file with more commits is
 /// authoritative, and `meta.redb` wins a tie.
 pub(super) fn copy_is_newer(files: &[Option<MetadataDbFile>; 2]) -> bool {
@@ -293,25 +325,41 @@ impl LocalMetadataStore for RedbMetadataStore {
         value: Bytes,
         expected: Option<u64>,
     ) -> Result<u64, LocalMetadataError> {
-        check_size(key, &value)?;
-        self.recover()?;
-        let old = self.get(key)?;
-        check_version(key, old.as_ref().map_or(0, |old| old.version), expected)?;
-        let mut counters = self.counters;
-        counters.revision += 1;
-        let version = counters.revision;
-        let new = one(key, Some(VersionedValue { value, version }));
-        self.write(new, one(key, old), counters).map(|()| version)
+        self.change(key, Some(&value), expected)
     }
 
     fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), LocalMetadataError> {
+        self.change(key, None, expected).map(drop)
+    }
+
+    fn change_all(
+        &mut self,
+        changes: &[KeyChange<'_>],
+    ) -> Result<Vec<KeyChangeResult>, LocalMetadataError> {
         self.recover()?;
-        let old = self.get(key)?;
-        check_version(key, old.as_ref().map_or(0, |old| old.version), expected)?;
-        if old.is_none() {
-            return Err(LocalMetadataError::Absent(key.into()));
+        let (mut new, mut old) = (MetadataValueUpdates::new(), MetadataValueUpdates::new());
+        let (mut counters, mut outcomes) = (self.counters, Vec::new());
+        for change in changes {
+            let before = match new.get(change.key) {
+                Some(changed) => changed.clone(),
+                None => self.get(change.key)?,
+            };
+            outcomes.push(check_change(change, before.as_ref()).map(|()| {
+                counters.revision += u64::from(change.value.is_some());
+                let after = change.value.cloned().map(|value| VersionedValue {
+                    value,
+                    version: counters.revision,
+                });
+                let version = after.as_ref().map_or(0, |it| it.version);
+                old.entry(change.key.to_owned()).or_insert(before);
+                new.insert(change.key.to_owned(), after);
+                version
+            }));
         }
-        self.write(one(key, None), one(key, old), self.counters)
+        if !new.is_empty() {
+            self.write(new, old, counters)?;
+        }
+        Ok(outcomes)
     }
 
     fn new_epoch(&mut self) -> Result<u64, LocalMetadataError> {

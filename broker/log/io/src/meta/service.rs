@@ -1,5 +1,6 @@
 //! Runs a metadata store on a dedicated thread, so that no event loop blocks on its disk IO.
 
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -8,11 +9,13 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
 use vela_system::stalls::{MonitoredTaskKind, STALLS};
 
-use super::{LocalMetadataError, LocalMetadataStore, VersionedValue};
+use super::{KeyChange, LocalMetadataError, LocalMetadataStore, VersionedValue};
 use vela_system::RateLimitedWarning;
 
 /// Time between two attempts to recover a store that has failed.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of queued requests whose changes share one commit. The rest wait for the next.
+const GROUP_MAX: usize = 256;
 
 /// A request for one [`LocalMetadataStore`] operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +74,28 @@ enum LocalMetadataJob {
     Run(LocalMetadataRequest, LocalMetadataCallback),
     Keys(String, LocalMetadataCallback),
     Stop,
+}
+
+impl LocalMetadataJob {
+    fn change(&self) -> Option<KeyChange<'_>> {
+        let (key, value, expected) = match self {
+            Self::Run(
+                LocalMetadataRequest::Put {
+                    key,
+                    value,
+                    expected,
+                },
+                _,
+            ) => (key, Some(value), *expected),
+            Self::Run(LocalMetadataRequest::Delete { key, expected }, _) => (key, None, *expected),
+            _ => return None,
+        };
+        Some(KeyChange {
+            key,
+            value,
+            expected,
+        })
+    }
 }
 
 /// The status of a metadata store, for health checks and metrics.
@@ -197,21 +222,16 @@ impl LocalMetadataWorker {
             if recovery_due.take_if(|due| *due <= Instant::now()).is_some() {
                 self.recover();
             }
-            match job {
-                Ok(LocalMetadataJob::Run(request, done)) => {
-                    let changes = matches!(
-                        request,
-                        LocalMetadataRequest::Put { .. } | LocalMetadataRequest::Delete { .. }
-                    );
-                    let result = self.run(|meta| run(meta, request.clone()));
-                    lock(&self.status).changes += u64::from(changes);
-                    done(result);
-                }
-                Ok(LocalMetadataJob::Keys(prefix, done)) => {
-                    done(self.run(|meta| meta.list_keys(&prefix).map(LocalMetadataResponse::List)))
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-                Ok(LocalMetadataJob::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+            let mut group = match job {
+                Ok(job) => vec![job],
+                Err(RecvTimeoutError::Timeout) => Vec::new(),
+                Err(RecvTimeoutError::Disconnected) => break,
+            };
+            if group.iter().any(|job| job.change().is_some()) {
+                group.extend(jobs.try_iter().take(GROUP_MAX - 1));
+            }
+            if self.answer(group).is_break() {
+                break;
             }
             let mut status = lock(&self.status);
             status.busy_since = None;
@@ -219,6 +239,35 @@ impl LocalMetadataWorker {
                 recovery_due.get_or_insert_with(|| Instant::now() + RECOVERY_INTERVAL);
             }
         }
+    }
+
+    /// Commits the changes among `jobs` together, and then answers all jobs in order. A read among
+    /// them therefore also sees the changes that were queued after it.
+    fn answer(&mut self, jobs: Vec<LocalMetadataJob>) -> ControlFlow<()> {
+        let changes = Vec::from_iter(jobs.iter().filter_map(LocalMetadataJob::change));
+        let together = (changes.len() > 1).then(|| self.meta.change_all(&changes));
+        // After a failure, each change is tried alone: a full disk may still allow deletions.
+        let together = together.and_then(|it| it.inspect_err(|error| self.count(error)).ok());
+        let mut outcomes = together.into_iter().flatten();
+        for job in jobs {
+            let is_change = job.change().is_some();
+            match job {
+                LocalMetadataJob::Run(request, done) => {
+                    let result = match is_change.then(|| outcomes.next()).flatten() {
+                        Some(Ok(0)) => Ok(LocalMetadataResponse::Deleted),
+                        Some(outcome) => outcome.map(LocalMetadataResponse::Version),
+                        None => self.run(|meta| run(meta, request.clone())),
+                    };
+                    lock(&self.status).changes += u64::from(is_change);
+                    done(result);
+                }
+                LocalMetadataJob::Keys(prefix, done) => {
+                    done(self.run(|meta| meta.list_keys(&prefix).map(LocalMetadataResponse::List)))
+                }
+                LocalMetadataJob::Stop => return ControlFlow::Break(()),
+            }
+        }
+        ControlFlow::Continue(())
     }
 
     /// Executes a request. After an IO error, retries it once if the store recovers.

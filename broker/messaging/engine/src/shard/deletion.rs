@@ -21,7 +21,7 @@ use crate::topic::compaction;
 use crate::topic::lifetime::inactive;
 
 /// Maximum number of metadata store keys that a topic deletion removes concurrently.
-const KEYS_AT_ONCE: usize = 8;
+const KEYS_AT_ONCE: usize = 16;
 
 /// A topic deletion that is waiting for the metadata store.
 pub(super) struct PendingTopicDeletion {
