@@ -48,7 +48,7 @@ fn code(text: &str) -> String {
 }
 
 /// Exceptions: a file and the forbidden identifier that it may use.
-const ALLOWED: [(&str, &str); 5] = [
+const ALLOWED: [(&str, &str); 6] = [
     // An environment variable is read only after an invariant is violated, to decide whether to
     // panic.
     ("base/src/invariant.rs", "std::env::"),
@@ -62,6 +62,8 @@ const ALLOWED: [(&str, &str); 5] = [
     // The queue of waiters for capacity is locked only to start waiting and while there are
     // waiters; never when capacity is available, and never while a waiter is woken.
     ("limiter/src/reservation.rs", "Mutex"),
+    // Tasks await this mutex, and no thread blocks on it, so the simulator decides their order.
+    ("control/src/change_lock.rs", "Mutex"),
 ];
 
 fn offences(path: &Path, text: &str) -> Vec<&'static str> {

@@ -1,5 +1,6 @@
 //! [`ControlPlane`], the control plane handle that every admin call uses.
 
+use crate::change_lock::ChangeLock;
 use crate::cores::CpuCoreAdminRequestSender;
 use crate::host::{AdminMemoryReservation, OpaqueLockGuard};
 use crate::signal::JobWakeupSignal;
@@ -27,6 +28,7 @@ pub struct ControlPlane {
     /// The name of the cluster.
     pub cluster: Arc<str>,
     pub(crate) host: Arc<dyn ControlPlaneEnvironment>,
+    pub(crate) change_lock: Arc<ChangeLock>,
     /// Signaled when an admin call has failed and may have left an unfinished operation (intent) in
     /// the metadata store.
     pub(crate) interrupted: Arc<JobWakeupSignal>,
@@ -48,6 +50,7 @@ impl ControlPlane {
             store: MetadataStoreClient::new(Arc::clone(&host), account.clone()),
             cluster: host.settings().cluster_name.as_str().into(),
             account,
+            change_lock: Arc::new(ChangeLock::new(Arc::clone(&host))),
             host,
             interrupted: Arc::default(),
             migration_changed: Arc::default(),
@@ -90,7 +93,7 @@ impl ControlPlane {
     }
 
     pub(crate) async fn lock(&self) -> Result<OpaqueLockGuard> {
-        self.host.lock().await
+        self.change_lock.exclusive().await
     }
 
     pub(crate) async fn empty_lease(&self) -> Box<dyn AdminMemoryReservation> {

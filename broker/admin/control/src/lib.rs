@@ -6,6 +6,7 @@
 
 pub mod audit;
 pub mod bundles;
+mod change_lock;
 pub mod changes;
 pub mod clusters;
 pub mod configuration;

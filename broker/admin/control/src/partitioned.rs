@@ -114,10 +114,8 @@ pub async fn create(
     topic: PartitionedTopic,
     is_local: bool,
 ) -> Result<()> {
-    let (turn, count) = (
-        ScopedMetadataLock::of_topic(control, name).await?,
-        topic.count,
-    );
+    let count = topic.count;
+    let turn = ScopedMetadataLock::shared(control, name, count).await?;
     match names::resolve(control, name).await? {
         TopicNameKind::Absent => {}
         TopicNameKind::Plain => return Err(error::exists()),
@@ -195,7 +193,7 @@ pub async fn create_missed(control: &ControlPlane, name: &TopicName) -> Result<(
 
 /// Deletes a partitioned topic. With `force`, deletes it even if it has clients or is replicated.
 pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Result<()> {
-    let turn = ScopedMetadataLock::of_topic(control, name).await?;
+    let turn = ScopedMetadataLock::shared(control, name, 0).await?;
     let count = match names::resolve(control, name).await? {
         TopicNameKind::Partitioned(partitions) => partitions.topic.count,
         TopicNameKind::Scalable => return Err(scalable::taken(name)),

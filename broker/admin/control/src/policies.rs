@@ -2,6 +2,7 @@
 //! their values.
 
 use crate::geo::events;
+use crate::intents::share_lock;
 use crate::names::{self, TopicNameKind};
 use crate::store::{TRIES, document};
 use crate::topics::refuse_partition;
@@ -68,7 +69,10 @@ pub async fn change_topic<E: From<ControlPlaneError>>(
     scope: LocalOrGlobalPolicy,
     change: impl Fn(&mut JsonDocument, &TopicPolicyHierarchy<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let _changing = control.lock().await?;
+    let _changing = match share_lock(control, name, 0).await? {
+        Some(shared) => shared,
+        None => control.lock().await?,
+    };
     change_locked_topic(control, name, scope, change).await
 }
 

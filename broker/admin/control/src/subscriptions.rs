@@ -51,7 +51,7 @@ impl NewSubscription {
     pub async fn create(self, control: &ControlPlane) -> Result<()> {
         let (store, topic) = (&control.store, &self.topic);
         if store.partitions(topic).await?.is_some() || self.create_partitions(control).await? {
-            let turn = ScopedMetadataLock::of_topic(control, topic).await?;
+            let turn = ScopedMetadataLock::shared(control, topic, 0).await?;
             let names = store.partition_names(topic).await?;
             let answers = self.on_partitions(control).check(&names).await?;
             self.outcome(names.iter().zip(answers).collect())?;

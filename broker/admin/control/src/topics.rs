@@ -53,7 +53,7 @@ pub async fn create(
     name: &TopicName,
     properties: &[(String, String)],
 ) -> Result<()> {
-    let turn = ScopedMetadataLock::of_topic(control, name).await?;
+    let turn = ScopedMetadataLock::shared(control, name, 0).await?;
     scalable::refuse_taken(control, name).await?;
     if control.store.partitions(name).await?.is_some() {
         return Err(error::exists());
@@ -113,7 +113,7 @@ pub async fn delete(control: &ControlPlane, name: &TopicName, force: bool) -> Re
     }
     // As in Pulsar, the topic's schemas and policies are deleted too, regardless of `deleteSchema`.
     if name.partition() < 0 && has_metadata(control, name).await? {
-        let turn = ScopedMetadataLock::of_topic(control, name).await?;
+        let turn = ScopedMetadataLock::shared(control, name, 0).await?;
         scalable::refuse_taken(control, name).await?;
         if control.cores.exists(name).await? {
             let deletion = TopicDeletion {

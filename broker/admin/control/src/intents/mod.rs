@@ -12,7 +12,7 @@ use crate::forward::AdminOperationFencingToken;
 use crate::host::OpaqueLockGuard;
 use crate::signal::run_until;
 use crate::{ControlPlane, ControlPlaneEnvironment, Result, error};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join3};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +21,14 @@ use vela_engine::cluster::ClusterTopologySnapshot;
 use vela_engine::metadata::ClosedTopic;
 use vela_engine::name::TopicName;
 use vela_metadata::Table;
+use vela_metadata::policy::namespace::applied;
 
 /// Maximum number of unfinished multi-step operations. Further operations are rejected, and the
 /// client must retry.
 const INTENTS_MAX: usize = 256;
+/// Calls on topics with more partitions do not share the metadata lock. A call checks for memory
+/// only at its start, so many large ones at a time could exceed the limit.
+const SHARED_PARTITIONS_MAX: u32 = 64;
 /// Initial and maximum backoff between attempts to resume an interrupted admin operation. The
 /// backoff leaves the metadata lock free for other changes.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -78,6 +82,24 @@ impl ScopedMetadataLock {
         }
     }
 
+    /// Like [`Self::of_topic`], but shares the lock with calls on other topics where that is safe.
+    /// The call must change only this topic, and give it at most `partitions` partitions.
+    pub(crate) async fn shared(
+        control: &ControlPlane,
+        name: &TopicName,
+        partitions: u32,
+    ) -> Result<Self> {
+        let scope = AdminOperationScope::topic(name);
+        match share_lock(control, name, partitions).await? {
+            Some(_changing) => Ok(Self {
+                control: control.clone(),
+                scope,
+                _changing,
+            }),
+            None => Self::of_topic(control, name).await,
+        }
+    }
+
     /// Like [`Self::take`], but also completes the operations nested inside `scope`, which would
     /// otherwise outlive the scope's deletion.
     pub(crate) async fn for_deletion(
@@ -121,7 +143,11 @@ impl ScopedMetadataLock {
         let control = self.control.clone();
         let work = async move {
             let outcome = self.store_and_finish(call).await;
-            outcome.inspect_err(|_| self.control.interrupted.raise())?
+            outcome.inspect_err(|_| {
+                // A write may have an unknown outcome, which the next holder of the lock must see.
+                self.control.change_lock.close_group();
+                self.control.interrupted.raise();
+            })?
         };
         control.detach(Box::pin(work)).await
     }
@@ -185,6 +211,30 @@ impl ScopedMetadataLock {
             Ok(end)
         })
     }
+}
+
+/// Takes the metadata lock together with calls on other topics. Returns `None` if the call needs it
+/// alone: to complete an unfinished operation, to count the namespace's topics, or for its size.
+pub(crate) async fn share_lock(
+    control: &ControlPlane,
+    name: &TopicName,
+    partitions: u32,
+) -> Result<Option<OpaqueLockGuard>> {
+    let (store, scope) = (&control.store, AdminOperationScope::topic(name));
+    if partitions > SHARED_PARTITIONS_MAX {
+        return Ok(None);
+    }
+    let guard = control.change_lock.shared(&scope).await?;
+    let (intents, namespace, stored) = try_join3(
+        control.host.list(Table::Intent.all().into(), false),
+        store.namespace(name.namespace()),
+        store.partitions(name),
+    )
+    .await?;
+    let is_independent = !intents.iter().any(|(key, _)| scope.is_within(key))
+        && namespace.is_some_and(|it| applied(&it, &control.settings()).max_topics == 0)
+        && stored.is_none_or(|it| it.topic.count <= SHARED_PARTITIONS_MAX);
+    Ok(is_independent.then_some(guard))
 }
 
 /// Completes any unfinished multi-step admin operations that would later undo a change to `scope`

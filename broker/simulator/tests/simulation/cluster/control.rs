@@ -9,6 +9,7 @@ mod calls;
 mod fences;
 mod producers;
 mod rules;
+mod sharing;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
