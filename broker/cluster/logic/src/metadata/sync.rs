@@ -7,8 +7,6 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use futures_util::future::join;
-
 use super::{CATCH_UP_MS, MetadataCallback, MetadataError, MetadataReply};
 use crate::format::STAMP;
 use crate::host::ClusterNodeEnvironment;
@@ -17,8 +15,10 @@ use crate::rollback::stamp_in;
 use crate::store::CoordinationStore;
 use crate::tasks::{LocalTaskNotifier, with_timeout_ms};
 
-/// Minimum interval between reads of the metadata store, in milliseconds.
-const INTERVAL_MS: u64 = 10;
+/// Minimum average interval between reads of the metadata store, in milliseconds.
+const INTERVAL_MS: u64 = 2;
+/// Number of reads that may follow each other without that interval after a quiet period.
+const BURST: u64 = 500;
 
 /// The pending requests to bring the local copy of the metadata up to date. Each core thread and
 /// each HTTP request has at most one entry.
@@ -36,26 +36,26 @@ impl MetadataSyncQueue {
 }
 
 pub(crate) async fn synchronize<H: ClusterNodeEnvironment>(node: Rc<ClusterNode<H>>) {
-    let queue = &node.metadata.syncs;
+    let (queue, mut paid_until) = (&node.metadata.syncs, 0);
     loop {
         (queue.has_work)
             .until(|| !queue.waiting.borrow().is_empty())
             .await;
-        let round = async {
-            let waiting = queue.waiting.take();
-            let outcome = with_timeout_ms(node.clock(), CATCH_UP_MS, catch_up(&node))
-                .await
-                .unwrap_or_else(|| Err(format!("it takes longer than {CATCH_UP_MS} ms")))
-                .inspect_err(|error| {
-                    tracing::debug!(error, "cannot catch up with the metadata store")
-                })
-                .map(|()| MetadataReply::Found(Vec::new()))
-                .map_err(MetadataError::Unavailable);
-            for mut done in waiting {
-                done.call(outcome.clone());
-            }
-        };
-        join(round, node.sleep(INTERVAL_MS)).await;
+        let now = node.now();
+        paid_until = paid_until.max(now) + INTERVAL_MS;
+        if let early @ 1.. = paid_until.saturating_sub(now + BURST * INTERVAL_MS) {
+            node.sleep(early).await;
+        }
+        let waiting = queue.waiting.take();
+        let outcome = with_timeout_ms(node.clock(), CATCH_UP_MS, catch_up(&node))
+            .await
+            .unwrap_or_else(|| Err(format!("it takes longer than {CATCH_UP_MS} ms")))
+            .inspect_err(|error| tracing::debug!(error, "cannot catch up with the metadata store"))
+            .map(|()| MetadataReply::Found(Vec::new()))
+            .map_err(MetadataError::Unavailable);
+        for mut done in waiting {
+            done.call(outcome.clone());
+        }
     }
 }
 
