@@ -258,18 +258,13 @@ impl WebSocketProducer {
                 context,
                 outcome,
                 _memory,
-            } = socket
-                .flush_unless_ready(answers.recv())
-                .await?
-                .ok_or(Error::Closed("the socket"))?;
+            } = answers.recv().await.ok_or(Error::Closed("the socket"))?;
             let stored = match outcome {
-                Ok(receipt) => socket
-                    .flush_unless_ready(socket.account.excused(receipt.stored()))
-                    .await?
+                Ok(receipt) => (socket.account.excused(receipt.stored()).await)
                     .map_err(|error| WebSocketSendError::Send(self.cause(error))),
                 Err(failure) => Err(failure),
             };
-            socket.send_buffered(&answer_text(context, &stored)).await?;
+            socket.send(&answer_text(context, &stored)).await?;
             // Close the socket: a producer that has lost its permission or its topic can never send
             // again.
             if let Err(WebSocketSendError::Send(error)) = stored

@@ -16,13 +16,11 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use futures_util::future::poll_immediate;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io::Read;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -174,6 +172,8 @@ pub(super) struct WebSocketConnection {
     writer: Mutex<WebSocketFrameWriter<WriteHalf<TokioIo<Upgraded>>>>,
     /// The last ping received during a write. Earlier pings need no pong (RFC 6455, 5.5.3).
     deferred_ping: watch::Sender<Vec<u8>>,
+    /// Changes whenever a message has been buffered in `writer`.
+    buffered: watch::Sender<()>,
     /// The memory account for messages that the client sends.
     pub(super) account: Arc<GatewayRequestMemoryAccount>,
     opened: Instant,
@@ -197,6 +197,7 @@ impl WebSocketConnection {
             )),
             writer: Mutex::new(WebSocketFrameWriter::new(writer)),
             deferred_ping: watch::Sender::default(),
+            buffered: watch::Sender::default(),
             account,
             opened: Instant::now(),
             active_ms: AtomicU64::new(0),
@@ -245,45 +246,34 @@ impl WebSocketConnection {
         self.send_with_base64(text, NOTHING, "").await
     }
 
-    /// Like [`send`](Self::send), but buffered, so that several messages share one write. The
-    /// caller must do all further waiting through [`flush_unless_ready`](Self::flush_unless_ready).
-    pub(super) async fn send_buffered(&self, text: &str) -> Result<(), WebSocketCloseReason> {
-        let mut writer = self.writer.lock().await;
-        writer
-            .buffer_frame(OpCode::Data(Data::Text), text.as_bytes(), NOTHING, &[])
-            .await?;
-        self.touch();
-        Ok(())
-    }
-
-    /// Awaits `next`. If `next` is not immediately ready, first flushes the buffered messages.
-    pub(super) async fn flush_unless_ready<T>(
-        &self,
-        next: impl Future<Output = T>,
-    ) -> Result<T, WebSocketCloseReason> {
-        let mut next = pin!(next);
-        if let Some(ready) = poll_immediate(&mut next).await {
-            return Ok(ready);
-        }
-        self.writer.lock().await.flush().await?;
-        Ok(next.await)
-    }
-
     /// Sends one message consisting of `before`, `raw` as base64, and `after`, without building the
-    /// whole message in memory.
+    /// whole message in memory. Its end may stay buffered until the thread has no more to add.
     pub(super) async fn send_with_base64(
         &self,
         before: &str,
         raw: (impl Read, usize),
         after: &str,
     ) -> Result<(), WebSocketCloseReason> {
-        self.write(
-            OpCode::Data(Data::Text),
-            before.as_bytes(),
-            raw,
-            after.as_bytes(),
-        )
-        .await
+        let (text, mut writer) = (OpCode::Data(Data::Text), self.writer.lock().await);
+        (writer.buffer_frame(text, before.as_bytes(), raw, after.as_bytes())).await?;
+        self.touch();
+        self.buffered.send_replace(());
+        Ok(())
+    }
+
+    /// Flushes the buffered messages once the thread's other tasks have run without adding one, so
+    /// that waiting messages share a write.
+    async fn flush_buffered(
+        &self,
+        mut buffered: watch::Receiver<()>,
+    ) -> Result<(), WebSocketCloseReason> {
+        while buffered.changed().await.is_ok() {
+            tokio::task::yield_now().await;
+            if buffered.has_changed().is_ok_and(|has_more| !has_more) {
+                self.writer.lock().await.flush().await?;
+            }
+        }
+        Ok(())
     }
 
     async fn write(
@@ -330,6 +320,7 @@ impl WebSocketConnection {
             Err(end) = self.answer_deferred_pings() => end,
             never = keep_alive(&link) => match never {},
             end = endpoint.run(&self) => end,
+            Err(end) = self.flush_buffered(self.buffered.subscribe()) => end,
         };
         // Close the producer or consumer before sending the close frame, so that a client that
         // reconnects immediately finds its name and subscription free.
