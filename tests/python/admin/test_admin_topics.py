@@ -370,4 +370,22 @@ def test_the_time_of_the_last_publish_outlives_an_unload(admin, raw, topic, path
     raw.producer(topic)
     raw.publish(b"x", publish_time=1_700_000_000_123)
     admin.does("PUT", f"{path}/unload")
-    assert admin.get(f"{path}/stats")["lastPublishTimeStamp"] == 1_700_000_000_123
+    assert [admin.get(f"{path}/stats")["lastPublishTimeStamp"] for _ in range(2)] == [1_700_000_000_123] * 2
+    raw.producer(topic, producer_id=2)
+    raw.publish(b"y", producer_id=2)
+    assert admin.get(f"{path}/stats")["lastPublishTimeStamp"] > 1_750_000_000_000
+
+
+@pytest.mark.vela_only
+@pytest.mark.parametrize("order", ["oldest", "newest"])
+def test_a_search_finds_each_match_once_among_small_and_large_entries(admin, raw, topic, path, order):
+    raw.subscribe(topic)
+    raw.producer(topic)
+    for number in range(1500):
+        raw.publish(bytes(200_000 if number % 97 < 3 else 10), sequence_id=number, partition_key=f"key{number % 11}")
+    query, found = {"key": "key7", "order": order}, []
+    while query.get("next", True):
+        page = admin.does("POST", f"{path}/searchMessages", query, status=200)
+        found += [int(message["id"].split(":")[1]) for message in page["messages"]]
+        query["next"] = page["next"]
+    assert found == sorted(range(7, 1500, 11), reverse=order == "newest")

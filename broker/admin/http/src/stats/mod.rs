@@ -25,6 +25,7 @@ use crate::routes::{AuthorizedRoutes, get};
 use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState, compaction, reports, wall_ms};
 use axum::http::HeaderMap;
+use futures_util::{StreamExt, stream};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,6 +57,8 @@ pub(super) fn routes(base: &str) -> AuthorizedRoutes {
 
 /// The query parameter that requests the age of backlogs.
 const OLDEST: &str = "getEarliestTimeInBacklog";
+/// Number of partitions whose last entry is read at the same time, for its publish time.
+const LAST_ENTRIES_AT_ONCE: usize = 4;
 
 type SessionClientInfoMap = BTreeMap<ClientSessionRef, ClientConnectionInfo>;
 
@@ -147,20 +150,23 @@ async fn partitioned_stats(
     };
     let names = target.topics();
     let oldest = params.flag(OLDEST);
-    let mut found: Vec<(String, Box<TopicStats>)> = Vec::new();
+    let mut found = Vec::new();
     let (answers, mut lease) =
         reports::ask(&api, &names, &[TopicRequest::Stats { oldest }]).await?;
-    let deadline = Instant::now() + OPTIONAL_READ;
     for (name, answer) in names.iter().zip(answers) {
         match answer {
-            AdminResponse::Stats(mut stats) => {
-                find_last_publish(&api.cores, name, &mut stats, deadline).await;
-                found.push((name.to_string(), stats));
-            }
+            AdminResponse::Stats(stats) => found.push((name, stats)),
             AdminResponse::NoTopic => {}
             other => return Err(target.error(other)),
         }
     }
+    let deadline = Instant::now() + OPTIONAL_READ;
+    stream::iter(&mut found)
+        .for_each_concurrent(LAST_ENTRIES_AT_ONCE, |(name, stats)| {
+            find_last_publish(&api.cores, name, stats, deadline)
+        })
+        .await;
+    let mut found = Vec::from_iter(found.into_iter().map(|(name, it)| (name.to_string(), it)));
     let all: Vec<&TopicStats> = found.iter().map(|(_, stats)| stats.as_ref()).collect();
     let peers = find_peers(&api.cores, &all).await?;
     let urls = api.urls(&headers);

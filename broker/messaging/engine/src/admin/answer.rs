@@ -103,6 +103,8 @@ pub enum AdminResponse {
         #[serde(with = "wire::bytes")]
         data: Bytes,
     },
+    /// The bytes of one or more consecutive stored entries.
+    Entries(#[serde(with = "wire::byte_list")] Vec<Bytes>),
     /// Calls that the HTTP thread must make to other brokers on behalf of the core.
     #[serde(skip)]
     Calls(Vec<super::calls::PeerBrokerRequest>),

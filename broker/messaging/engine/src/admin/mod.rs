@@ -346,6 +346,9 @@ pub enum TopicRequest {
     },
     /// One entry by its id: [`AdminResponse::Entry`].
     Entry(Position),
+    /// Up to this many consecutive entries of one ledger, from this id on:
+    /// [`AdminResponse::Entries`]. The answer ends before an entry that is not at hand.
+    Entries(Position, u16),
     /// Requests the total size of the entries after this position. Answered by
     /// [`AdminResponse::Size`].
     BacklogSize(Position),
@@ -428,6 +431,7 @@ impl TopicRequest {
             | Self::MessageIdByTime(_)
             | Self::Examine { .. }
             | Self::Entry(_)
+            | Self::Entries(..)
             | Self::BacklogSize(_) => true,
             Self::Define(_)
             | Self::Delete { .. }

@@ -55,6 +55,23 @@ pub(super) mod bytes {
     }
 }
 
+/// A list of bytes, each as base64.
+pub(super) mod byte_list {
+    use bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize, Deserialize)]
+    struct Item(#[serde(with = "super::bytes")] Bytes);
+
+    pub(crate) fn serialize<S: Serializer>(list: &[Bytes], output: S) -> Result<S::Ok, S::Error> {
+        output.collect_seq(list.iter().cloned().map(Item))
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Bytes>, D::Error> {
+        Ok((Vec::deserialize(input)?.into_iter().map(|Item(it)| it)).collect())
+    }
+}
+
 /// Serializes a setting's value in the text form that operators use in the configuration.
 pub(super) mod setting {
     use serde::de::Error;

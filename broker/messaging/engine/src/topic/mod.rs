@@ -154,6 +154,9 @@ pub(crate) struct Topic {
 struct TopicCounters {
     inbound: TrafficMeters,
     entries_added: u64,
+    /// The publish time of the last stored entry as it was last read, or 0. It stands for the time
+    /// of the last publish until there is another.
+    stored_publish_ms: u64,
     /// Messages and bytes delivered to subscriptions that were deleted since.
     delivered_to_deleted: (u64, u64),
     /// The number of times the topic's publish rate limit has paused a connection.

@@ -41,7 +41,6 @@ pub(super) struct DecodedEntry<'a> {
     /// The reason why the payload cannot be split into whole messages, if any.
     problem: Option<String>,
     is_abridged: bool,
-    _lease: Option<HttpMemoryReservation>,
 }
 
 /// One message of an entry.
@@ -53,9 +52,10 @@ pub(super) struct SingleMessageInEntry<'a> {
 }
 
 impl<'a> DecodedEntry<'a> {
+    /// Parses an entry. `lease` grows to the memory that this needs, and must outlive the result.
     pub(super) fn of(
         stored: &'a EntryBytesOrReadError,
-        mut lease: HttpMemoryReservation,
+        lease: &'a mut HttpMemoryReservation,
     ) -> Result<Self, ApiError> {
         let parsed = stored.as_ref().map_err(String::clone).and_then(|data| {
             let entry = Entry::parse(data).map_err(|error| error.to_string())?;
@@ -74,7 +74,6 @@ impl<'a> DecodedEntry<'a> {
                 Self {
                     metadata,
                     is_abridged,
-                    _lease: Some(lease),
                     time_ms: entry.timestamp(),
                     problem: payload.as_ref().err().cloned(),
                     payload: payload.unwrap_or(Cow::Borrowed(entry.payload)),

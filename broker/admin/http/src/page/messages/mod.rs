@@ -149,7 +149,8 @@ impl MessageSearchPage {
         let Some(stored) = scan.read(head.position).await? else {
             return Ok(true);
         };
-        let entry = DecodedEntry::of(&stored, scan.lease())?;
+        let mut lease = scan.lease();
+        let entry = DecodedEntry::of(&stored, &mut lease)?;
         let left = entry.matching(query).count().saturating_sub(scan.taken);
         let wanted = left.min(self.most - self.messages.len());
         let first = if query.oldest_first {

@@ -8,14 +8,17 @@ use crate::response::{self, ApiError};
 use crate::target::{self, TopicPathParams};
 use std::collections::VecDeque;
 use std::ops::Range;
-use vela_engine::admin::{AdminRequest, AdminResponse, InternalStats, TopicRequest};
+use std::time::{Duration, Instant};
+use vela_control::ControlPlaneErrorKind;
+use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
-/// Maximum number of entries that a search reads at once. Reduced if that many maximum-size entries
-/// would use more than an eighth of the broker's memory. The entries are examined and dropped
-/// before more are read.
-const READ_AHEAD: usize = 16;
+/// Maximum number of entries of a partition that a search examines at once. A core answers with a
+/// bounded part of them, which is dropped before the next part is read.
+const READ_AHEAD: u16 = 512;
+/// The time after which a search lets the thread's other requests run.
+const SLICE: Duration = Duration::from_micros(200);
 
 /// The result of examining an entry. The entry's bytes are not kept, so searching many partitions
 /// needs little memory.
@@ -89,16 +92,23 @@ impl UnsearchedEntryRanges {
         }
     }
 
-    fn pop(&mut self, forwards: bool) -> Option<Position> {
-        let position = self.peek(forwards)?;
+    /// Removes up to `most` consecutive entries of one ledger, from the front or from the back.
+    fn take(&mut self, forwards: bool, most: u16) -> Option<(i64, Range<i64>)> {
+        let (ledger, all) = match forwards {
+            true => self.0.front_mut()?,
+            false => self.0.back_mut()?,
+        };
+        let (ledger, count) = (*ledger, (all.end - all.start).min(most.into()));
         if forwards {
-            self.0.front_mut()?.1.start += 1;
+            all.start += count;
+            let taken = all.start - count..all.start;
             self.0.pop_front_if(|(_, entries)| entries.is_empty());
-        } else {
-            self.0.back_mut()?.1.end -= 1;
-            self.0.pop_back_if(|(_, entries)| entries.is_empty());
+            return Some((ledger, taken));
         }
-        Some(position)
+        all.end -= count;
+        let taken = all.end..all.end + count;
+        self.0.pop_back_if(|(_, entries)| entries.is_empty());
+        Some((ledger, taken))
     }
 }
 
@@ -113,10 +123,9 @@ pub(super) struct PartitionSearchState<'a> {
     pub(super) name: &'a TopicName,
     unread: UnsearchedEntryRanges,
     examined: VecDeque<EntrySearchResult>,
-    /// Number of entries in the next read. Starts small and doubles, because most searches need
-    /// only a few entries per partition.
-    window: usize,
-    window_max: usize,
+    /// Number of entries to examine next. Starts small, because most searches need only a few
+    /// entries per partition, and doubles while one read brings them all.
+    window: u16,
     /// The timestamp of the last entry that had a timestamp.
     time_ms: u64,
     /// Number of messages of the next entry that have already been returned.
@@ -161,9 +170,6 @@ pub(super) async fn open<'a>(
 
 impl<'a> PartitionSearchState<'a> {
     fn new(api: &'a ApiState, query: &'a MessageSearchQuery, name: &'a TopicName) -> Self {
-        let fitting = api.account.working_size() as usize
-            / 8
-            / (api.settings().max_message_size as usize).max(1);
         Self {
             api,
             query,
@@ -171,7 +177,6 @@ impl<'a> PartitionSearchState<'a> {
             unread: UnsearchedEntryRanges::default(),
             examined: VecDeque::new(),
             window: 1,
-            window_max: fitting.clamp(1, READ_AHEAD),
             time_ms: if query.oldest_first { 0 } else { u64::MAX },
             taken: 0,
             misses_acks: false,
@@ -246,32 +251,58 @@ impl<'a> PartitionSearchState<'a> {
     }
 
     async fn examine(&mut self) -> Result<(), ApiError> {
-        let next = std::iter::from_fn(|| self.unread.pop(self.query.oldest_first));
-        let positions: Vec<Position> = next.take(self.window).collect();
-        self.window = self.window_max.min(2 * self.window);
-        let requests = positions.iter().map(|position| {
-            let (name, request) = (self.name.clone(), TopicRequest::Entry(*position));
-            (
-                self.api.cores.core_of(&name),
-                AdminRequest::Topic { name, request },
-            )
-        });
-        let answers = self.api.cores.ask_all(requests.collect()).await?;
-        for (position, answer) in positions.into_iter().zip(answers) {
-            let stored = self.stored(answer)?;
-            let entry = stored.as_ref().map(|it| DecodedEntry::of(it, self.lease()));
-            let entry = entry.transpose()?;
-            let time_ms = entry.as_ref().and_then(|entry| entry.time_ms);
+        let forwards = self.query.oldest_first;
+        let Some((ledger, mut entries)) = self.unread.take(forwards, self.window) else {
+            return Ok(());
+        };
+        let (mut results, mut reads, mut lease) = (Vec::new(), 0, self.lease());
+        while !entries.is_empty() {
+            let first = Position::new(ledger, entries.start);
+            let read = self.read_from(first, entries.end - entries.start).await?;
+            let mut resumed = Instant::now();
+            for (stored, entry) in read.into_iter().zip(&mut entries) {
+                let decoded = stored.as_ref().map(|it| DecodedEntry::of(it, &mut lease));
+                let decoded = decoded.transpose()?;
+                let time_ms = decoded.as_ref().and_then(|it| it.time_ms);
+                let matches = decoded.is_some_and(|it| it.matching(self.query).next().is_some());
+                results.push((Position::new(ledger, entry), time_ms, matches));
+                if resumed.elapsed() >= SLICE {
+                    tokio::task::yield_now().await;
+                    resumed = Instant::now();
+                }
+            }
+            reads += 1;
+        }
+        self.window = (2 * self.window / reads).clamp(1, READ_AHEAD);
+        if !forwards {
+            results.reverse();
+        }
+        for (position, time_ms, matches) in results {
             self.time_ms = time_ms.unwrap_or(self.time_ms);
             self.examined.push_back(EntrySearchResult {
                 position,
                 time_ms: self.time_ms,
-                matches: entry.is_some_and(|entry| entry.matching(self.query).next().is_some()),
+                matches,
             });
-            // Yield, because unpacking a large entry takes time and all requests share this thread.
-            tokio::task::yield_now().await;
         }
         Ok(())
+    }
+
+    /// Reads at least one and at most `count` entries. `None` stands for a deleted entry.
+    async fn read_from(
+        &self,
+        first: Position,
+        count: i64,
+    ) -> Result<Vec<Option<EntryBytesOrReadError>>, ApiError> {
+        let request = TopicRequest::Entries(first, count.try_into().unwrap_or(READ_AHEAD));
+        match self.api.cores.ask(self.name, request).await {
+            Ok(AdminResponse::Entries(all)) => Ok(all.into_iter().map(Ok).map(Some).collect()),
+            // During a rolling upgrade, the topic's broker may know only single entries.
+            Err(error) if error.kind() == ControlPlaneErrorKind::Incompatible => {
+                Ok(vec![self.read(first).await?])
+            }
+            other => Ok(vec![self.stored(other?)?]),
+        }
     }
 
     /// Returns an empty memory reservation, to be grown when an entry is unpacked.
@@ -347,11 +378,19 @@ mod tests {
         for forwards in [true, false] {
             let mut spans = UnsearchedEntryRanges([(1, 0..4), (4, 0..3), (7, 0..2)].into());
             spans.remove(&acknowledged);
-            let mut left: Vec<_> = std::iter::from_fn(|| spans.pop(forwards)).collect();
+            let mut left: Vec<_> = std::iter::from_fn(|| spans.take(forwards, 2)).collect();
             if !forwards {
                 left.reverse();
             }
-            assert_eq!(left, [at(1, 1), at(1, 3), at(4, 0), at(7, 1)]);
+            assert_eq!(left, [(1, 1..2), (1, 3..4), (4, 0..1), (7, 1..2)]);
         }
+    }
+
+    #[test]
+    fn a_long_range_is_taken_in_parts_from_either_end() {
+        let mut spans = UnsearchedEntryRanges([(1, 0..5)].into());
+        let taken = [true, false, false, true].map(|forwards| spans.take(forwards, 2));
+        let wanted = [Some((1, 0..2)), Some((1, 3..5)), Some((1, 2..3)), None];
+        assert_eq!(taken, wanted);
     }
 }

@@ -50,7 +50,8 @@ fn demands(request: &TopicRequest) -> (bool, bool) {
         | TopicRequest::OffloadStatus
         | TopicRequest::MessageIdByTime(_)
         | TopicRequest::Examine { .. }
-        | TopicRequest::Entry(_) => (true, false),
+        | TopicRequest::Entry(_)
+        | TopicRequest::Entries(..) => (true, false),
         TopicRequest::ClearBacklog
         | TopicRequest::Compact
         | TopicRequest::Evict(_)
@@ -208,6 +209,9 @@ fn carry_out(
         }
         TopicRequest::Unreadable(it) => return unreadable::begin(topic, cx, responder, it),
         TopicRequest::Entry(at) => return entry_at(topic, cx, responder, at),
+        TopicRequest::Entries(at, count) => {
+            return read(topic, cx, responder, AdminReadRequest::Entries(at, count));
+        }
         TopicRequest::Define(_) | TopicRequest::Delete { .. } | TopicRequest::Unload => {
             misrouted(topic, &request)
         }

@@ -103,7 +103,7 @@ pub(super) fn of_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSta
         discarded: discards::by_name(topic),
         quota: quota::stats(topic, now),
         created_ms: topic.state.created_ms,
-        last_publish_ms: topic.counters.inbound.messages.last_wall_ms(now),
+        last_publish_ms: last_publish_ms(topic, now),
         chunked: topic.counters.inbound.chunks.total() > 0,
         publishers,
         replicators,
@@ -301,4 +301,12 @@ pub(crate) fn with_oldest(
         subscription.oldest_ms = published.map_or(-1, |at| i64::try_from(at).unwrap_or(i64::MAX));
     }
     Some(AdminResponse::Stats(Box::new(stats)))
+}
+
+/// Returns the time of the last publish in milliseconds since the Unix epoch, or 0 if it is unknown.
+fn last_publish_ms(topic: &Topic, now: Now) -> u64 {
+    match topic.counters.inbound.messages.last_wall_ms(now) {
+        0 if topic.state.ledgers.bytes() > 0 => topic.counters.stored_publish_ms,
+        at => at,
+    }
 }

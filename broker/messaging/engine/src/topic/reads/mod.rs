@@ -11,13 +11,13 @@ mod excerpt_seek;
 mod last_message;
 mod look_ahead;
 mod skip;
+mod stored;
 pub(super) mod unreadable;
 pub(super) mod view_id;
 
 use std::collections::BTreeMap;
 
-use vela_log::sorted::REMOVED;
-use vela_log::{LogEntryReadResult, Position};
+use vela_log::Position;
 use vela_proto::ServerError;
 
 pub(super) use self::backlog::BacklogScanState;
@@ -85,6 +85,7 @@ pub(super) enum TimeSearchPurpose {
 pub(super) enum AdminReadRequest {
     LastMessageId,
     Entry(Position),
+    Entries(Position, u16),
     Backlog(Box<BacklogScanState>),
     LookAhead(Box<DelayedEntryCountTask>),
     Skip(Box<SkipByIdRequest>),
@@ -311,21 +312,6 @@ fn fail_search(
     cx.clients.refuse_with(cx.engine, request.client, refused);
 }
 
-/// Returns `None` while the entry is being read from disk.
-fn stored_entry(
-    topic: &Topic,
-    cx: &mut TopicContext<'_>,
-    position: Position,
-) -> Option<AdminResponse> {
-    match topic.read(cx.commits, position) {
-        LogEntryReadResult::Entry(data) if data == REMOVED => Some(AdminResponse::NoMessage),
-        LogEntryReadResult::Entry(data) => Some(AdminResponse::Entry { position, data }),
-        LogEntryReadResult::Miss => None,
-        LogEntryReadResult::Gone => Some(AdminResponse::NoMessage),
-        LogEntryReadResult::Corrupt => Some(AdminResponse::Failed(CORRUPT.into())),
-    }
-}
-
 fn poll_admin(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -334,7 +320,8 @@ fn poll_admin(
 ) -> Option<PendingReadRequest> {
     let answer = match &mut what {
         AdminReadRequest::LastMessageId => last_message::for_admin(topic, cx),
-        AdminReadRequest::Entry(position) => stored_entry(topic, cx, *position),
+        AdminReadRequest::Entry(position) => stored::entry(topic, cx, *position),
+        AdminReadRequest::Entries(first, count) => stored::entries(topic, cx, *first, *count),
         AdminReadRequest::Backlog(scan) => scan.poll(topic, cx),
         AdminReadRequest::LookAhead(count) => count.poll(topic, cx),
         AdminReadRequest::Skip(skip) => match skip.poll(topic, cx) {
