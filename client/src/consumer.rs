@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_core::Stream;
+use futures_util::future::{join_all, try_join_all};
 use tokio::task::AbortHandle;
 
 use crate::builder::ConsumerBuilderSettings;
@@ -108,24 +109,25 @@ impl UntypedConsumer {
             }
             _ => self.parts.all(),
         };
-        for part in parts {
-            part.seek(position).await?;
-        }
-        Ok(())
+        let moved = join_all(parts.iter().map(|part| part.seek(position))).await;
+        moved.into_iter().collect()
     }
 
     pub(crate) async fn has_message_available(&self) -> Result<bool> {
-        if self.parts.inbox().has_stash() {
+        if self.parts.inbox().has_message() {
             return Ok(true);
         }
-        for part in self.parts.all() {
-            let asked = part
-                .call(|consumer, now, call, wire| consumer.has_message_available(now, call, wire));
-            if asked.await? == ConsumerAnswer::HasMessage(true) {
-                return Ok(true);
-            }
+        let parts = self.parts.all();
+        let asked = parts.iter().map(|part| {
+            part.call(|consumer, now, call, wire| consumer.has_message_available(now, call, wire))
+        });
+        let answers = join_all(asked).await;
+        match answers.contains(&Ok(ConsumerAnswer::HasMessage(true))) {
+            true => Ok(true),
+            false => answers
+                .into_iter()
+                .try_fold(false, |_, it| it.and(Ok(false))),
         }
-        Ok(false)
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
@@ -133,13 +135,9 @@ impl UntypedConsumer {
         for task in &self.tasks {
             task.abort();
         }
-        let mut result = Ok(());
-        for part in self.parts.all() {
-            let closed = part.close().await;
-            result = result.and(closed);
-        }
+        let closed = join_all(self.parts.all().iter().map(|part| part.close())).await;
         self.parts.inbox().end(Error::Closed("the consumer"));
-        result
+        closed.into_iter().collect()
     }
 }
 
@@ -402,11 +400,12 @@ impl<T: 'static> Consumer<T> {
     /// # Errors
     /// If the broker rejects the request, or the consumer is closed.
     pub async fn last_message_ids(&self) -> Result<Vec<(String, MessageId)>> {
-        let mut ids = Vec::new();
-        for part in self.core.parts.all() {
-            let asked =
-                part.call(|consumer, now, call, wire| consumer.last_message_id(now, call, wire));
-            if let ConsumerAnswer::LastMessageId { last: Some(id), .. } = asked.await? {
+        let (parts, mut ids) = (self.core.parts.all(), Vec::new());
+        let asked = parts.iter().map(|part| {
+            part.call(|consumer, now, call, wire| consumer.last_message_id(now, call, wire))
+        });
+        for (part, answer) in parts.iter().zip(try_join_all(asked).await?) {
+            if let ConsumerAnswer::LastMessageId { last: Some(id), .. } = answer {
                 ids.push((part.topic.to_string(), id));
             }
         }

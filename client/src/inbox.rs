@@ -107,9 +107,11 @@ impl ConsumerReceiveQueue {
         Self::wake(state);
     }
 
-    /// Returns whether a message that was put back waits to be received.
-    pub(crate) fn has_stash(&self) -> bool {
-        !self.lock().stash.is_empty()
+    /// Returns whether a message has been put back, or is queued at a per-partition consumer.
+    pub(crate) fn has_message(&self) -> bool {
+        let mut listed = (0..).map_while(|index| self.lock().ready.get(index).cloned());
+        let has_stash = !self.lock().stash.is_empty();
+        has_stash || listed.any(|part| part.upgrade().is_some_and(|it| it.has_queued()))
     }
 
     /// Discards the messages of one topic or partition that were put back.

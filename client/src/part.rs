@@ -230,6 +230,10 @@ impl PartitionConsumer {
         })
     }
 
+    pub(crate) fn has_queued(&self) -> bool {
+        self.with(|consumer, _, _| consumer.has_queued()) == Some(true)
+    }
+
     /// Discards this consumer's messages that were put back, before a seek or a redelivery request.
     pub(crate) fn clear_stash(&self) {
         self.inbox.clear_stash(&self.topic);

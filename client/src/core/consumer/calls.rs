@@ -38,10 +38,16 @@ impl Consumer {
 
     /// Checks whether a message is available after the last message that the application received.
     pub fn has_message_available(&mut self, now: Nanos, call: Call, wire: &mut impl Wire) {
-        if self.state != ConsumerSubscribeState::Closed && !self.queue.is_empty() {
+        if self.has_queued() {
             return self.answer(call, Ok(ConsumerAnswer::HasMessage(true)));
         }
         self.request(now, call, ClientConsumerRequest::HasMessage, wire);
+    }
+
+    /// Returns whether a received message waits for the application.
+    #[must_use]
+    pub fn has_queued(&self) -> bool {
+        self.state != ConsumerSubscribeState::Closed && !self.queue.is_empty()
     }
 
     /// Deletes the subscription and closes the consumer. With `force`, succeeds even if the
