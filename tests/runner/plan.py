@@ -124,7 +124,7 @@ FULL = [
     Step("postgres", "journals and metadata against real servers: fail-overs, PgBouncer, TLS, privileges",
          nextest("package(vela-postgres)", "--run-ignored only"), Kind.TIMED, "pooler", AFTER_LIST),
     Step("compare", "what scripts/compare decides and calculates",
-         pytest("bench/tests/test_compare*.py"), needs="compare", after=AFTER_SETUP),
+         pytest("bench/tests/test_compare*.py"), needs="compare"),
     Step("dependencies", "licenses, bans and sources of the crates", "scripts/check-dependencies", needs="dependencies", after=AFTER_SETUP),
     Step("runner", "the code of scripts/test and the isolation of tests",
          pytest("tests/runner"), needs="compare"),
