@@ -133,6 +133,10 @@ impl MetadataStore for SimControlPlaneEnv {
         Ok(Box::new(()))
     }
 
+    async fn lock_topic(&self, _: usize) -> OpaqueLockGuard {
+        Box::new(())
+    }
+
     async fn upgrade(&self) -> Result<(), String> {
         Err("the format of a world is in its configuration".into())
     }

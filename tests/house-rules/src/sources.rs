@@ -62,7 +62,7 @@ const ALLOWED: [(&str, &str); 6] = [
     // The queue of waiters for capacity is locked only to start waiting and while there are
     // waiters; never when capacity is available, and never while a waiter is woken.
     ("limiter/src/reservation.rs", "Mutex"),
-    // Tasks await this mutex, and no thread blocks on it, so the simulator decides their order.
+    // An asynchronous mutex that is never held across a wait, so no thread blocks on it.
     ("control/src/change_lock.rs", "Mutex"),
 ];
 

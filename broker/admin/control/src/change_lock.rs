@@ -1,30 +1,33 @@
 //! The change lock, which serializes admin changes. Changes of different topics may share it.
 //!
 //! The host's lock has one holder, in a cluster across all brokers. A *group* of this broker's calls
-//! can be that holder together, while each has a local lock on its topic. The waits here are those
-//! of tasks, so the simulator schedules them like any other.
+//! can be that holder together, while each has a local lock on its topic. All calls that arrive
+//! while a group waits for its turn belong to it, so they wait no longer than they would alone.
 
-use crate::host::OpaqueLockGuard;
+use crate::host::{OpaqueLockGuard, TOPIC_LOCKS};
 use crate::intents::AdminOperationScope;
 use crate::signal::run_until;
 use crate::{ControlPlaneEnvironment, Result, error};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
 use futures_util::lock::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 
-/// Number of locks that the topics' names are hashed to, and so the most calls in a group. Further
-/// calls wait for their lock.
-const TOPIC_LOCKS: usize = 128;
-/// How long a group accepts further calls, in milliseconds. Other brokers may be waiting.
+/// How long a group that has the lock accepts further calls, in milliseconds. Other brokers may be
+/// waiting.
 const JOIN_MS: u64 = 500;
-/// How long a call waits for its group in a cluster, in milliseconds.
+/// How long a call waits for its topic and its group in a cluster, in milliseconds.
 const WAIT_MS: u64 = 20_000;
+
+/// Takes the host's lock, and yields it with the time until which calls may join. The lock is
+/// released when the last member of the group drops its handle.
+type Group = BoxFuture<'static, Result<(Arc<OpaqueLockGuard>, u64)>>;
 
 pub(crate) struct ChangeLock {
     host: Arc<dyn ControlPlaneEnvironment>,
-    topics: Vec<Arc<Mutex<()>>>,
-    /// The host's lock as the latest group holds it, and the time until which calls may join.
-    group: Mutex<(Weak<OpaqueLockGuard>, u64)>,
+    /// The latest group. This mutex is never held across a wait.
+    group: Mutex<Option<WeakShared<Group>>>,
     is_open: AtomicBool,
 }
 
@@ -32,7 +35,6 @@ impl ChangeLock {
     pub(crate) fn new(host: Arc<dyn ControlPlaneEnvironment>) -> Self {
         Self {
             host,
-            topics: (0..TOPIC_LOCKS).map(|_| Arc::default()).collect(),
             group: Mutex::default(),
             is_open: AtomicBool::new(false),
         }
@@ -46,13 +48,12 @@ impl ChangeLock {
 
     /// Excludes all changes except those of other topics that are made with this method.
     pub(crate) async fn shared(&self, topic: &AdminOperationScope) -> Result<OpaqueLockGuard> {
-        let hash = crc32fast::hash(topic.key().as_bytes()) as usize;
-        let Some(lock) = self.topics.get(hash % TOPIC_LOCKS) else {
-            return self.exclusive().await;
-        };
+        let number = crc32fast::hash(topic.key().as_bytes()) as usize % TOPIC_LOCKS;
         let both = async {
-            let own = Arc::clone(lock).lock_owned().await;
-            Ok(Box::new((self.join().await?, own)) as OpaqueLockGuard)
+            let own = self.host.lock_topic(number).await;
+            let group = self.join().await;
+            group.clone().await?;
+            Ok(Box::new((group, own)) as OpaqueLockGuard)
         };
         if self.host.map().is_none() {
             return both.await;
@@ -67,24 +68,32 @@ impl ChangeLock {
         taken.unwrap_or_else(late)
     }
 
-    /// Makes the next call take the host's lock again, after the current group has released it.
+    /// Lets no further call join a group that has the lock.
     pub(crate) fn close_group(&self) {
         self.is_open.store(false, Ordering::Release);
     }
 
-    async fn join(&self) -> Result<Arc<OpaqueLockGuard>> {
-        let mut group = self.group.lock().await;
-        if self.is_open.load(Ordering::Acquire)
-            && self.host.now_ms() < group.1
-            && let Some(held) = group.0.upgrade()
+    async fn join(&self) -> Shared<Group> {
+        let mut latest = self.group.lock().await;
+        let accepts = |group: &Shared<Group>| match group.peek() {
+            None => true,
+            Some(Ok((_, until))) => {
+                self.is_open.load(Ordering::Acquire) && self.host.now_ms() < *until
+            }
+            Some(Err(_)) => false,
+        };
+        if let Some(group) = latest
+            .as_ref()
+            .and_then(WeakShared::upgrade)
+            .filter(accepts)
         {
-            return Ok(held);
+            return group;
         }
-        // Opened before the wait, so that a call that needs the lock alone can close it meanwhile.
-        *group = Default::default();
         self.is_open.store(true, Ordering::Release);
-        let held = Arc::new(self.host.lock().await?);
-        *group = (Arc::downgrade(&held), self.host.now_ms() + JOIN_MS);
-        Ok(held)
+        let host = Arc::clone(&self.host);
+        let take = async move { Ok((Arc::new(host.lock().await?), host.now_ms() + JOIN_MS)) };
+        let group = take.boxed().shared();
+        *latest = group.downgrade();
+        group
     }
 }

@@ -45,12 +45,17 @@ impl ControlPlane {
         account: Account,
         timeout: Duration,
     ) -> Self {
+        let change_lock = Arc::new(ChangeLock::new(Arc::clone(&host)));
         Self {
             cores: CpuCoreAdminRequestSender::new(Arc::clone(&host), routing, timeout),
-            store: MetadataStoreClient::new(Arc::clone(&host), account.clone()),
+            store: MetadataStoreClient::new(
+                Arc::clone(&host),
+                account.clone(),
+                Arc::clone(&change_lock),
+            ),
             cluster: host.settings().cluster_name.as_str().into(),
             account,
-            change_lock: Arc::new(ChangeLock::new(Arc::clone(&host))),
+            change_lock,
             host,
             interrupted: Arc::default(),
             migration_changed: Arc::default(),

@@ -18,6 +18,10 @@ use vela_engine::name::TopicName;
 use vela_limiter::Owner;
 use vela_metadata::JsonDocument;
 
+/// Number of locks that the names of topics are hashed to, and so the most calls that share the
+/// change lock. Further calls wait for their topic's lock.
+pub const TOPIC_LOCKS: usize = 128;
+
 /// An opaque guard that holds a lock or another resource until it is dropped.
 pub type OpaqueLockGuard = Box<dyn Send + Sync>;
 
@@ -59,6 +63,8 @@ pub trait MetadataStore {
     /// Acquires the lock that serializes metadata changes. Later reads see all writes of earlier
     /// lock holders. In a cluster the lock may expire early, and the holder's writes then fail.
     async fn lock(&self) -> Result<OpaqueLockGuard>;
+    /// Acquires one of this broker's [`TOPIC_LOCKS`] locks for topics. Callers get it in turn.
+    async fn lock_topic(&self, number: usize) -> OpaqueLockGuard;
     /// Upgrades the storage format version.
     async fn upgrade(&self) -> Result<(), String>;
 }

@@ -1,5 +1,6 @@
 //! The client of the metadata store.
 
+use crate::change_lock::ChangeLock;
 use crate::host::VersionedBytes;
 use crate::partitioned::StoredPartitionedTopic;
 use crate::{
@@ -29,16 +30,23 @@ pub const NO_NAMESPACE: &str = "Namespace does not exist";
 pub struct MetadataStoreClient {
     host: Arc<dyn ControlPlaneEnvironment>,
     account: Account,
+    /// A failed write may still take effect, so later calls must take the lock anew to see it.
+    change_lock: Arc<ChangeLock>,
     /// True if writes skip the check against the broker's memory limit, because the whole admin
     /// operation has already passed that check.
     is_admitted: bool,
 }
 
 impl MetadataStoreClient {
-    pub(crate) fn new(host: Arc<dyn ControlPlaneEnvironment>, account: Account) -> Self {
+    pub(crate) fn new(
+        host: Arc<dyn ControlPlaneEnvironment>,
+        account: Account,
+        change_lock: Arc<ChangeLock>,
+    ) -> Self {
         Self {
             host,
             account,
+            change_lock,
             is_admitted: false,
         }
     }
@@ -87,12 +95,13 @@ impl MetadataStoreClient {
     ) -> Result<bool> {
         let value = value.into();
         self.admit(&key, &value).await?;
-        Ok(self.host.put(key, value, expected).await?.is_some())
+        let version = self.host.put(key, value, expected).await;
+        Ok((version.inspect_err(|_| self.change_lock.close_group())?).is_some())
     }
 
     /// Deletes a key. Returns false if the key did not exist.
     pub async fn delete(&self, key: String) -> Result<bool> {
-        self.host.delete(key).await
+        (self.host.delete(key).await).inspect_err(|_| self.change_lock.close_group())
     }
 
     /// Returns the keys in `keys` that exist in the store.

@@ -43,6 +43,7 @@ pub(super) struct SimControlPlaneProcessHandle {
     settings: Arc<Settings>,
     planted: InjectedClusterFault,
     lock: Arc<Mutex<()>>,
+    topic_locks: Vec<Arc<Mutex<()>>>,
 }
 
 impl SimulatedHost {
@@ -52,6 +53,9 @@ impl SimulatedHost {
             settings: process.config.jobs.clone().unwrap_or_default(),
             planted: process.config.planted,
             lock: Arc::default(),
+            topic_locks: (0..vela_control::host::TOPIC_LOCKS)
+                .map(|_| Arc::default())
+                .collect(),
         })
     }
 
@@ -149,6 +153,15 @@ impl MetadataStore for SimulatedHost {
             lock.map_err(|why| ControlPlaneErrorKind::Unavailable.with(&why))?,
             local,
         )))
+    }
+
+    async fn lock_topic(&self, number: usize) -> OpaqueLockGuard {
+        match self.0.topic_locks.get(number) {
+            Some(lock) if self.0.planted != InjectedClusterFault::NoLock => {
+                Box::new(Arc::clone(lock).lock_owned().await)
+            }
+            _ => Box::new(()),
+        }
     }
 
     async fn upgrade(&self) -> Result<(), String> {

@@ -220,21 +220,26 @@ pub(crate) async fn share_lock(
     name: &TopicName,
     partitions: u32,
 ) -> Result<Option<OpaqueLockGuard>> {
-    let (store, scope) = (&control.store, AdminOperationScope::topic(name));
-    if partitions > SHARED_PARTITIONS_MAX {
+    if partitions > SHARED_PARTITIONS_MAX || !is_independent(control, name).await? {
         return Ok(None);
     }
+    let scope = AdminOperationScope::topic(name);
     let guard = control.change_lock.shared(&scope).await?;
+    // Only this second answer is reliable. The first saves most other calls from waiting twice.
+    Ok(is_independent(control, name).await?.then_some(guard))
+}
+
+async fn is_independent(control: &ControlPlane, name: &TopicName) -> Result<bool> {
+    let (store, scope) = (&control.store, AdminOperationScope::topic(name));
     let (intents, namespace, stored) = try_join3(
         control.host.list(Table::Intent.all().into(), false),
         store.namespace(name.namespace()),
         store.partitions(name),
     )
     .await?;
-    let is_independent = !intents.iter().any(|(key, _)| scope.is_within(key))
+    Ok(!intents.iter().any(|(key, _)| scope.is_within(key))
         && namespace.is_some_and(|it| applied(&it, &control.settings()).max_topics == 0)
-        && stored.is_none_or(|it| it.topic.count <= SHARED_PARTITIONS_MAX);
-    Ok(is_independent.then_some(guard))
+        && stored.is_none_or(|it| it.topic.count <= SHARED_PARTITIONS_MAX))
 }
 
 /// Completes any unfinished multi-step admin operations that would later undo a change to `scope`

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use vela_cluster::{ClusterLockGuard, ClusterNodeHandle};
+use vela_control::host::TOPIC_LOCKS;
 use vela_control::{ControlPlaneErrorKind, Result};
 
 /// Seconds that a change waits for the cluster-wide lock. After that, the response is 503.
@@ -14,6 +15,7 @@ const LOCK_SECONDS: u64 = 20;
 #[derive(Clone)]
 pub(super) struct MetadataChangeLock {
     local: Arc<Mutex<()>>,
+    topics: Arc<[Arc<Mutex<()>>]>,
     node: Option<ClusterNodeHandle>,
 }
 
@@ -28,8 +30,14 @@ impl MetadataChangeLock {
     pub(super) fn new(node: Option<ClusterNodeHandle>) -> Self {
         Self {
             local: Arc::default(),
+            topics: (0..TOPIC_LOCKS).map(|_| Arc::default()).collect(),
             node,
         }
+    }
+
+    /// Acquires one of the local locks for topics.
+    pub(super) async fn lock_topic(&self, number: usize) -> Option<OwnedMutexGuard<()>> {
+        Some(Arc::clone(self.topics.get(number)?).lock_owned().await)
     }
 
     /// Acquires the metadata lock. Fails if the cluster-wide lock is unavailable. Always succeeds

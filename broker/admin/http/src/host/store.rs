@@ -135,6 +135,10 @@ impl MetadataStore for HttpControlPlaneEnv {
         Ok(Box::new(self.changes.lock().await?))
     }
 
+    async fn lock_topic(&self, number: usize) -> OpaqueLockGuard {
+        Box::new(self.changes.lock_topic(number).await)
+    }
+
     async fn upgrade(&self) -> Result<(), String> {
         if let Some(peers) = &self.peers {
             return peers.cluster.node.upgrade().await;

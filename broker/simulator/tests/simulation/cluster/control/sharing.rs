@@ -34,7 +34,7 @@ async fn create(control: &ControlPlane, number: usize) -> Result<()> {
 /// succeeded, and the milliseconds that all took.
 fn create_all(run: &Run, brokers: usize, numbers: impl Iterator<Item = usize>) -> (usize, u64) {
     let (cluster, began) = (&run.cluster, run.cluster.servers.now());
-    let through: Vec<Rc<_>> = cluster.processes().into_iter().take(brokers).collect();
+    let through: Vec<Rc<_>> = cluster.processes().take(brokers).collect();
     let calls = (numbers.zip(through.iter().cycle()))
         .map(|(number, broker)| broker.admin(async move |it| create(it, number).await));
     let outcomes = finish(cluster, join_all(calls)).unwrap();
@@ -65,7 +65,7 @@ fn one_of_several_creations_of_a_topic_succeeds() {
 #[test]
 fn concurrent_creations_stay_within_the_limit_of_their_namespace() {
     let run = start();
-    let broker = run.cluster.processes().into_iter().next().unwrap();
+    let broker = run.cluster.processes().next().unwrap();
     let limit = broker.admin(async |it| {
         policies::change_namespace(it, "public/default", "", |policies| {
             policies.insert("max_topics_per_namespace".into(), 7.into());
