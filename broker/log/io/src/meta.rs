@@ -143,8 +143,9 @@ pub trait LocalMetadataStore: Send {
     /// and `Absent` if the key does not exist.
     fn delete(&mut self, key: &str, expected: Option<u64>) -> Result<(), LocalMetadataError>;
 
-    /// Makes the changes in order, with as few syncs as the store can. A change that is refused
-    /// does not affect the others. After a storage failure, all are rolled back.
+    /// Makes as many of the changes as fit into one commit, in order and at least one, and returns
+    /// their outcomes. A change that is refused does not affect the others. After a storage
+    /// failure, all are rolled back.
     fn change_all(
         &mut self,
         changes: &[KeyChange<'_>],

@@ -426,3 +426,20 @@ fn a_group_whose_commit_fails_at_any_call_is_undone_and_repeated() {
         }
     }
 }
+
+#[test]
+fn a_commit_ends_with_the_change_that_fills_it() {
+    let (_dir, path) = new_path();
+    let (mut meta, keys) = (RedbMetadataStore::open(&path).unwrap(), ["a", "b", "c"]);
+    for key in keys {
+        meta.put(key, vec![0; 600_000].into(), None).unwrap();
+    }
+    let (value, expected) = (None, None);
+    let deletions = keys.map(|key| KeyChange {
+        key,
+        value,
+        expected,
+    });
+    assert_eq!(meta.change_all(&deletions), Ok(vec![Ok(0), Ok(0)]));
+    assert_eq!(meta.list_keys("").unwrap().len(), 1);
+}

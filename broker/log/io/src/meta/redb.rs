@@ -25,6 +25,10 @@ use super::{
     check_version,
 };
 
+/// The bytes of old and new values after which a commit takes no further change. The old values are
+/// kept for a rollback.
+const GROUP_BYTES: usize = 1 << 20;
+
 /// Returns the paths of the store at `path` and of its copy, in the order in which they are
 /// written.
 pub fn files_of(path: &Path) -> [PathBuf; 2] {
@@ -338,12 +342,17 @@ impl LocalMetadataStore for RedbMetadataStore {
     ) -> Result<Vec<KeyChangeResult>, LocalMetadataError> {
         self.recover()?;
         let (mut new, mut old) = (MetadataValueUpdates::new(), MetadataValueUpdates::new());
-        let (mut counters, mut outcomes) = (self.counters, Vec::new());
+        let (mut counters, mut outcomes, mut bytes) = (self.counters, Vec::new(), 0);
         for change in changes {
+            if bytes >= GROUP_BYTES {
+                break;
+            }
             let before = match new.get(change.key) {
                 Some(changed) => changed.clone(),
                 None => self.get(change.key)?,
             };
+            bytes += before.as_ref().map_or(0, |it| it.value.len());
+            bytes += change.value.map_or(0, Bytes::len);
             outcomes.push(check_change(change, before.as_ref()).map(|()| {
                 counters.revision += u64::from(change.value.is_some());
                 let after = change.value.cloned().map(|value| VersionedValue {

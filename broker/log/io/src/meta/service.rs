@@ -241,8 +241,8 @@ impl LocalMetadataWorker {
         }
     }
 
-    /// Commits the changes among `jobs` together, and then answers all jobs in order. A read among
-    /// them therefore also sees the changes that were queued after it.
+    /// Commits the changes among `jobs` together as far as they fit, and then answers all jobs in
+    /// order. A read among them may therefore see changes that were queued after it.
     fn answer(&mut self, jobs: Vec<LocalMetadataJob>) -> ControlFlow<()> {
         let changes = Vec::from_iter(jobs.iter().filter_map(LocalMetadataJob::change));
         let together = (changes.len() > 1).then(|| self.meta.change_all(&changes));
