@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::sync::{Mutex, watch};
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep, timeout};
 use tungstenite::handshake::derive_accept_key;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
@@ -320,7 +321,8 @@ impl WebSocketConnection {
             Err(end) = self.answer_deferred_pings() => end,
             never = keep_alive(&link) => match never {},
             end = endpoint.run(&self) => end,
-            Err(end) = self.flush_buffered(self.buffered.subscribe()) => end,
+            // A client that keeps sending uses up the task's budget in `run`.
+            Err(end) = unconstrained(self.flush_buffered(self.buffered.subscribe())) => end,
         };
         // Close the producer or consumer before sending the close frame, so that a client that
         // reconnects immediately finds its name and subscription free.
