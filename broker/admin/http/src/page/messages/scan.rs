@@ -19,6 +19,10 @@ use vela_log::Position;
 const READ_AHEAD: u16 = 512;
 /// The time after which a search lets the thread's other requests run.
 const SLICE: Duration = Duration::from_micros(200);
+/// The processing time and the number of reads after which a search gives up a range of entries for
+/// a shorter one, because its time limit is checked only between ranges.
+const RANGE_TIME: Duration = Duration::from_millis(20);
+const RANGE_READS: u16 = 8;
 
 /// The result of examining an entry. The entry's bytes are not kept, so searching many partitions
 /// needs little memory.
@@ -109,6 +113,13 @@ impl UnsearchedEntryRanges {
         let taken = all.end..all.end + count;
         self.0.pop_back_if(|(_, entries)| entries.is_empty());
         Some((ledger, taken))
+    }
+
+    fn put_back(&mut self, forwards: bool, taken: (i64, Range<i64>)) {
+        match forwards {
+            true => self.0.push_front(taken),
+            false => self.0.push_back(taken),
+        }
     }
 }
 
@@ -244,19 +255,21 @@ impl<'a> PartitionSearchState<'a> {
 
     /// Returns the next entry without advancing, or `None` at the end.
     pub(super) async fn peek(&mut self) -> Result<Option<EntrySearchResult>, ApiError> {
-        if self.examined.is_empty() {
+        while self.examined.is_empty() && !self.unread.0.is_empty() {
             self.examine().await?;
         }
         Ok(self.examined.front().copied())
     }
 
+    /// Examines the next range of entries, or finds that the range must be shorter.
     async fn examine(&mut self) -> Result<(), ApiError> {
         let forwards = self.query.oldest_first;
-        let Some((ledger, mut entries)) = self.unread.take(forwards, self.window) else {
+        let Some((ledger, range)) = self.unread.take(forwards, self.window) else {
             return Ok(());
         };
-        let (mut results, mut reads, mut lease) = (Vec::new(), 0, self.lease());
-        while !entries.is_empty() {
+        let (mut entries, mut results, mut lease) = (range.clone(), Vec::new(), self.lease());
+        let (mut reads, mut spent) = (0, Duration::ZERO);
+        while !entries.is_empty() && reads < RANGE_READS && spent < RANGE_TIME {
             let first = Position::new(ledger, entries.start);
             let read = self.read_from(first, entries.end - entries.start).await?;
             let mut resumed = Instant::now();
@@ -266,14 +279,25 @@ impl<'a> PartitionSearchState<'a> {
                 let time_ms = decoded.as_ref().and_then(|it| it.time_ms);
                 let matches = decoded.is_some_and(|it| it.matching(self.query).next().is_some());
                 results.push((Position::new(ledger, entry), time_ms, matches));
-                if resumed.elapsed() >= SLICE {
+                let took = resumed.elapsed();
+                if took >= SLICE {
+                    spent += took;
                     tokio::task::yield_now().await;
                     resumed = Instant::now();
+                }
+                if spent >= RANGE_TIME {
+                    break;
                 }
             }
             reads += 1;
         }
-        self.window = (2 * self.window / reads).clamp(1, READ_AHEAD);
+        if !entries.is_empty() {
+            self.window = (results.len() as u16 / 2).max(1);
+            self.unread.put_back(forwards, (ledger, range));
+            return Ok(());
+        }
+        let growth = 1 + u16::from(4 * spent < RANGE_TIME);
+        self.window = (growth * self.window / reads.max(1)).clamp(1, READ_AHEAD);
         if !forwards {
             results.reverse();
         }
