@@ -481,6 +481,7 @@ impl<T: 'static> ConsumerBuilder<T> {
             tasks.push(watch_partitions(&parts, period));
         }
         let core = UntypedConsumer {
+            last_available: 0.into(),
             client: client.clone(),
             parts,
             settings: settings.clone(),

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_util::future::{join_all, try_join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::task::AbortHandle;
 
 use crate::builder::ConsumerBuilderSettings;
@@ -37,6 +38,8 @@ pub(crate) struct UntypedConsumer {
     pub(crate) letters: Option<Arc<DeadLetterPublisher>>,
     pub(crate) tasks: Vec<AbortHandle>,
     pub(crate) schema_fetch: Mutex<Option<BackgroundSchemaFetch>>,
+    /// The index of the partition whose broker last said that it has more messages.
+    pub(crate) last_available: AtomicUsize,
 }
 
 /// The task that fetches a writer's schema for [`Consumer::try_receive`], which cannot wait.
@@ -59,6 +62,16 @@ async fn learn<T: 'static>(
     if let Err(error) = learnt {
         tracing::debug!(topic, %error, "the schema of a message");
     }
+}
+
+/// Returns `index` if the broker has more messages for that partition's consumer.
+async fn has_more(parts: &[Arc<PartitionConsumer>], index: usize) -> Result<Option<usize>> {
+    let Some(part) = parts.get(index) else {
+        return Ok(None);
+    };
+    let asked =
+        part.call(|consumer, now, call, wire| consumer.has_message_available(now, call, wire));
+    Ok((asked.await? == ConsumerAnswer::HasMessage(true)).then_some(index))
 }
 
 impl Drop for UntypedConsumer {
@@ -113,21 +126,38 @@ impl UntypedConsumer {
         moved.into_iter().collect()
     }
 
+    /// Asks the brokers only if no message is queued: first about the partition that last had one,
+    /// and then about twice as many in each round.
     pub(crate) async fn has_message_available(&self) -> Result<bool> {
         if self.parts.inbox().has_message() {
             return Ok(true);
         }
-        let parts = self.parts.all();
-        let asked = parts.iter().map(|part| {
-            part.call(|consumer, now, call, wire| consumer.has_message_available(now, call, wire))
-        });
-        let answers = join_all(asked).await;
-        match answers.contains(&Ok(ConsumerAnswer::HasMessage(true))) {
-            true => Ok(true),
-            false => answers
-                .into_iter()
-                .try_fold(false, |_, it| it.and(Ok(false))),
+        let (parts, first) = (
+            self.parts.all(),
+            self.last_available.load(Ordering::Relaxed),
+        );
+        let (mut asked, mut outcome) = (0, Ok(false));
+        while asked < parts.len() {
+            let mut answers = FuturesUnordered::new();
+            for index in (asked..parts.len()).take(asked + 1) {
+                answers.push(has_more(&parts, (first + index) % parts.len()));
+            }
+            asked += answers.len();
+            while let Some(answer) = answers.next().await {
+                match answer {
+                    Ok(Some(index)) => {
+                        self.last_available.store(index, Ordering::Relaxed);
+                        return Ok(true);
+                    }
+                    Ok(None) => {}
+                    Err(error) => outcome = outcome.and(Err(error)),
+                }
+            }
+            if outcome.is_err() {
+                break;
+            }
         }
+        outcome
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
