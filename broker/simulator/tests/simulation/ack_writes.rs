@@ -75,12 +75,19 @@ fn further_acknowledgments_do_not_postpone_the_write() {
 }
 
 #[test]
-fn a_response_or_a_stop_ends_the_wait() {
+fn a_response_a_close_or_a_stop_ends_the_wait() {
     let mut scene = Scene::new();
     scene.ack_unasked(0);
     let asked = vec![scene.ids[1].clone()];
     scene.client.ack(&mut scene.world, 7, asked, false);
     assert_eq!(scene.left_after_restart(false), ["2", "3"]);
+
+    let mut scene = Scene::new();
+    scene.ack_unasked(0);
+    let close = say::close_consumer(7, scene.client.request());
+    scene.client.say(&mut scene.world, &close);
+    scene.client.listen(&mut scene.world);
+    assert_eq!(scene.left_after_restart(false), ["1", "2", "3"]);
 
     let mut scene = Scene::new();
     scene.ack_unasked(0);

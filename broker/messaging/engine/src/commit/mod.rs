@@ -347,6 +347,13 @@ impl CommitLog {
         Some(self.deferred_acks.1).filter(|until| now_ms < *until)
     }
 
+    /// Lets the acknowledgments in the open block be written without waiting for other records.
+    pub(crate) fn hasten_acks(&mut self) {
+        if self.log.has_only_acks() {
+            self.deferred_acks = (self.log.open_seq(), 0);
+        }
+    }
+
     /// Queues the receipt of a SEND whose entry is in block `seq`. The receipt also waits for any attributes logged after the entry.
     #[inline]
     pub(crate) fn push_receipt(

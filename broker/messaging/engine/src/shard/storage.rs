@@ -113,23 +113,9 @@ impl Shard {
             self.flush_idle(cx);
         }
         let reads = !is_draining || self.reads_in_drain(cx.now.ms);
-        let deferred_until = self.commits.defer_acks(cx.now.ms);
-        let (number, log, effects) = (
-            self.commits.number,
-            &mut self.commits.log,
-            &mut cx.engine.effects,
-        );
-        if is_draining {
-            log.end_turn();
-        } else if deferred_until.is_some() {
-            log.end_turn_unsealed();
-            self.beat_at = deferred_until;
-        } else {
-            self.beat_at = cx.engine.sealing.end_turn(number, log, cx.now);
-        }
-        while let Some(block) = log.next_write_within(cx.engine.sealing.window_bytes()) {
-            effects.writes.push((number, block));
-        }
+        self.write_blocks(cx, is_draining);
+        let (number, log) = (self.commits.number, &mut self.commits.log);
+        let effects = &mut cx.engine.effects;
         // A shard that is about to move leaves its read requests queued in the log, where its next
         // core picks them up.
         if !reads {
@@ -175,6 +161,24 @@ impl Shard {
         {
             self.commits
                 .begin_checkpoint(self.topics.logged().len(), cx.now.ms);
+        }
+    }
+
+    /// Seals the open block unless it waits for more records, and submits the sealed blocks.
+    #[inline]
+    fn write_blocks(&mut self, cx: &mut ShardContext<'_>, is_draining: bool) {
+        let deferred_until = self.commits.defer_acks(cx.now.ms);
+        let (number, log) = (self.commits.number, &mut self.commits.log);
+        if is_draining {
+            log.end_turn();
+        } else if deferred_until.is_some() {
+            log.end_turn_unsealed();
+            self.beat_at = deferred_until;
+        } else {
+            self.beat_at = cx.engine.sealing.end_turn(number, log, cx.now);
+        }
+        while let Some(block) = log.next_write_within(cx.engine.sealing.window_bytes()) {
+            cx.engine.effects.writes.push((number, block));
         }
     }
 

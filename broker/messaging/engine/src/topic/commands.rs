@@ -219,6 +219,7 @@ impl Topic {
             self.update_unacked_state(cx, sub);
         }
         self.remove_consumer(cx, sub, consumer, false);
+        cx.commits.hasten_acks();
     }
 
     #[inline]

@@ -58,8 +58,8 @@ fn iterations_fall_gradually_as_the_load_rises() {
     let rates = (2000..=12_000).step_by(250);
     let turns = Vec::from_iter(rates.map(|rate| turns_at(rate, None, false)));
     assert!(turns.iter().all(|it| *it <= 2300), "{turns:?}");
-    let is_gradual = |pair: &[u64]| pair[0].abs_diff(pair[1]) * 6 < pair[0];
-    assert!(turns.windows(2).all(is_gradual), "{turns:?}");
+    let mut pairs = turns.iter().zip(turns.iter().skip(1));
+    assert!(pairs.all(|(a, b)| a.abs_diff(*b) * 6 < *a), "{turns:?}");
     assert!(turns.last() < Some(&750), "{turns:?}");
 }
 

@@ -112,6 +112,8 @@ pub(crate) fn handle(
     responder: AdminResponder,
     mut request: TopicRequest,
 ) {
+    // An operator may act on the backlog that the answer shows, for example by stopping the machine.
+    cx.commits.hasten_acks();
     if view_id::is_needed(topic, &mut request) {
         let verify = AdminReadRequest::Verify(ViewIdCheck::new(request));
         return read(topic, cx, responder, verify);
@@ -198,9 +200,7 @@ fn carry_out(
         TopicRequest::Subscription { name, request } => {
             return subscriptions::handle(topic, cx, responder, name, request);
         }
-        TopicRequest::LastMessageId => {
-            return read(topic, cx, responder, AdminReadRequest::LastMessageId);
-        }
+        TopicRequest::LastMessageId => return last_message_id(topic, cx, responder),
         TopicRequest::MessageIdByTime(time) => {
             return reads::find_time(topic, cx, time, TimeSearchPurpose::MessageId(responder));
         }
@@ -209,9 +209,7 @@ fn carry_out(
         }
         TopicRequest::Unreadable(it) => return unreadable::begin(topic, cx, responder, it),
         TopicRequest::Entry(at) => return entry_at(topic, cx, responder, at),
-        TopicRequest::Entries(at, count) => {
-            return read(topic, cx, responder, AdminReadRequest::Entries(at, count));
-        }
+        TopicRequest::Entries(at, count) => return entries_at(topic, cx, responder, at, count),
         TopicRequest::Define(_) | TopicRequest::Delete { .. } | TopicRequest::Unload => {
             misrouted(topic, &request)
         }
@@ -270,6 +268,20 @@ fn entry_at(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminRespon
         return cx.engine.answer(responder, AdminResponse::Failed(text));
     }
     read_entry(topic, cx, responder, exists.then_some(at));
+}
+
+fn entries_at(
+    topic: &mut Topic,
+    cx: &mut TopicContext<'_>,
+    responder: AdminResponder,
+    at: Position,
+    count: u16,
+) {
+    read(topic, cx, responder, AdminReadRequest::Entries(at, count));
+}
+
+fn last_message_id(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
+    read(topic, cx, responder, AdminReadRequest::LastMessageId);
 }
 
 fn compact(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: AdminResponder) {
