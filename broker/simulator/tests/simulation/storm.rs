@@ -154,6 +154,7 @@ impl Storm {
             13 => TopicRequest::ExpireAll {
                 before_ms: self.time(),
             },
+            14 => TopicRequest::Entries(self.position(), self.rng.below(20) as u16),
             _ => TopicRequest::Subscription {
                 name: self.rng.pick(&SUBSCRIPTIONS).unwrap().to_owned(),
                 request: self.about_subscription(),
