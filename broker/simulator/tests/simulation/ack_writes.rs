@@ -38,7 +38,7 @@ impl Scene {
     fn ack_unasked(&mut self, number: usize) {
         let ack = say::ack(7, vec![self.ids[number].clone()], false, None);
         self.client.say(&mut self.world, &ack);
-        self.client.listen(&mut self.world);
+        self.world.run_until_idle();
     }
 
     fn left_after_restart(mut self, clean: bool) -> Vec<String> {
@@ -86,7 +86,7 @@ fn a_response_a_close_or_a_stop_ends_the_wait() {
     scene.ack_unasked(0);
     let close = say::close_consumer(7, scene.client.request());
     scene.client.say(&mut scene.world, &close);
-    scene.client.listen(&mut scene.world);
+    scene.world.run_until_idle();
     assert_eq!(scene.left_after_restart(false), ["1", "2", "3"]);
 
     let mut scene = Scene::new();

@@ -89,13 +89,17 @@ pub(crate) fn connect(world: &mut World, topics: u64) -> ScriptedClient {
     client
 }
 
+/// Acknowledges all deliveries. The request for a response makes the broker write them at once.
 pub(crate) fn acknowledge_all(world: &mut World, client: &mut ScriptedClient) {
     let got = client.messages(world);
     for same in got.chunk_by(|a, b| a.consumer == b.consumer) {
         let last = same.last().unwrap();
-        client.say(world, &say::ack(last.consumer, vec![last.id()], true, None));
+        let request = Some(client.request());
+        let ack = say::ack(last.consumer, vec![last.id()], true, request);
+        client.say(world, &ack);
     }
     world.run_until_idle();
+    client.listen(world);
     client.inbox.clear();
 }
 
