@@ -371,7 +371,7 @@ def test_the_time_of_the_last_publish_outlives_an_unload(admin, raw, topic, path
     raw.publish(b"x", publish_time=1_700_000_000_123)
     admin.does("PUT", f"{path}/unload")
     assert [admin.get(f"{path}/stats")["lastPublishTimeStamp"] for _ in range(2)] == [1_700_000_000_123] * 2
-    raw.producer(topic, producer_id=2)
+    raw.producer(topic, producer_id=2, skip=("CLOSE_PRODUCER", "CLOSE_CONSUMER"))
     raw.publish(b"y", producer_id=2)
     assert admin.get(f"{path}/stats")["lastPublishTimeStamp"] > 1_750_000_000_000
 
