@@ -251,6 +251,9 @@ impl Member {
             {
                 self.consumers.remove(&id);
                 self.open.remove(&id);
+            } else if command.ping.is_some() {
+                // Another member's SUBSCRIBE may be waiting for this sign of life.
+                self.client.say(world, &say::pong());
             } else {
                 assert_ne!(command.r#type, Type::ScalableTopicUpdate as i32);
             }
