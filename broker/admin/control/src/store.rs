@@ -30,7 +30,8 @@ pub const NO_NAMESPACE: &str = "Namespace does not exist";
 pub struct MetadataStoreClient {
     host: Arc<dyn ControlPlaneEnvironment>,
     account: Account,
-    /// A failed write may still take effect, so later calls must take the lock anew to see it.
+    /// After a failed write, whose outcome is unknown, no further call may share the current lock.
+    /// Acquiring the lock again brings this broker's copy of the metadata up to date.
     change_lock: Arc<ChangeLock>,
     /// True if writes skip the check against the broker's memory limit, because the whole admin
     /// operation has already passed that check.
