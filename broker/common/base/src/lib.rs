@@ -1,12 +1,14 @@
-//! Building blocks of the broker's crates, free of IO: the format of stored data, invariant macros, a histogram, a
-//! compact collection, and the interface of the rate limiters that cores share.
+//! Building blocks of the broker's crates, free of IO: the format of stored data, invariant macros, a histogram,
+//! compact collections, and the interface of the rate limiters that cores share.
 //!
 //! This crate is internal: any release may change its API.
 
 pub mod backoff;
 pub mod format;
 pub mod histogram;
+pub mod id_map;
 pub mod invariant;
+pub mod prefetch;
 pub mod rates;
 pub mod sparse;
 

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::attributes::{Attribute, Attributes, keyed};
 use crate::checkpoint;
+use vela_base::id_map::IdMap;
 use vela_base::invariant::invariant;
 
 /// The error for a record that is inconsistent with the preceding state. The log is damaged, or was
@@ -135,7 +136,7 @@ pub struct TopicState {
     /// The topic's durable cursors.
     ///
     /// They are boxed because a `BTreeMap` node allocates eleven values, even for one cursor.
-    pub cursors: BTreeMap<CursorId, Box<CursorState>>,
+    pub cursors: IdMap<Box<CursorState>>,
     /// The id that the next cursor will get.
     pub next_cursor: CursorId,
     /// The last position, once the topic is terminated.
@@ -164,7 +165,7 @@ impl TopicState {
             name: name.to_owned(),
             created_ms,
             ledgers: TopicLedgerList::new(),
-            cursors: BTreeMap::new(),
+            cursors: IdMap::default(),
             next_cursor: 0,
             terminated: None,
             attributes: Attributes::default(),

@@ -349,7 +349,9 @@ impl Subscription {
             }
             for id in run {
                 match self.ack_one(cx, log, id, &mut released) {
-                    Ok(id) => changed.extend(id),
+                    Ok(id) => {
+                        changed.extend(id.filter(|it| it.position > self.mark_delete(log.state)))
+                    }
                     Err(why) => done.refusal = Some(why),
                 }
             }
