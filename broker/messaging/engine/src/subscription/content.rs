@@ -11,6 +11,7 @@ use vela_log::sorted::REMOVED;
 use vela_log::{LogEntryReadResult, Position, SequentialReadHint, TopicState};
 
 /// The classification of a stored entry for dispatch, based on its metadata.
+#[derive(Copy, Clone)]
 pub(crate) enum EntryContentKind {
     /// The entry holds messages, or a chunk of one.
     Messages(EntryMessageInfo),

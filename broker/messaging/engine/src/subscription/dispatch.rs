@@ -8,6 +8,7 @@ mod gathering;
 mod limits;
 mod order;
 mod outgoing;
+mod parsed;
 mod reading;
 mod skipping;
 mod transfers;
@@ -18,9 +19,10 @@ use bytes::Bytes;
 
 pub(crate) use self::gathering::Search;
 pub(crate) use self::outgoing::{MessageIdAndRetryCount, OutgoingEntry, prepare};
+pub(crate) use self::parsed::ParsedRun;
 pub(crate) use self::transfers::Transfer;
 use super::consumers::{Consumer, ConsumerSet};
-use super::content::{EntryContentKind, content};
+use super::content::EntryContentKind;
 use super::delayed::{self, DelayedDeliveryConfig};
 use super::dispatcher::{DispatchDecision, EntryDispatchKeys};
 use super::entries::{Delivery, masked};
@@ -34,7 +36,8 @@ use crate::commit::catch_up::STRIDE;
 use crate::compaction::CompactedEntry;
 use crate::context::{EngineContext, POLL_WORK, VISIT_WORK};
 use crate::message::{DispatchedEntry, SessionMessage};
-use vela_log::{AckedId, Position};
+use vela_base::prefetch::prefetch;
+use vela_log::{AckedId, Position, TopicState};
 
 /// Maximum number of entries that one subscription dispatches before yielding to other subscriptions.
 pub(super) const TURN_ENTRIES: usize = 4096;
@@ -87,12 +90,25 @@ enum EntryDispatchEligibility {
 }
 
 impl Subscription {
+    /// Starts to load what a dispatch pass touches first. With many subscriptions, most of it has
+    /// left the processor's cache since the last pass.
+    #[inline]
+    pub(crate) fn prefetch(&self, state: &TopicState) {
+        // The subscriptions of a topic are in one array.
+        prefetch(std::ptr::from_ref(self).wrapping_add(1));
+        prefetch(self.acks(state));
+        self.consumers
+            .first()
+            .into_iter()
+            .for_each(|it| prefetch(it));
+    }
+
     /// Makes one dispatch pass: delivers the entries that consumers have permits for.
     pub(crate) fn dispatch(
         &mut self,
         cx: &mut EngineContext,
         mut log: TopicLogView<'_>,
-        unacked: &mut PerCoreUnackedCounter,
+        (unacked, parsed): (&mut PerCoreUnackedCounter, &mut ParsedRun),
         key: (TopicKey, SubscriptionKey),
         rule: DelayedDeliveryConfig,
         now: Now,
@@ -101,6 +117,7 @@ impl Subscription {
             has_redeliveries: self.dispatcher.tracks_pending()
                 && !self.acks(log.state).redeliveries().is_empty(),
             unacked,
+            parsed,
             key,
             log: &mut log,
             sub: self,
@@ -182,6 +199,7 @@ struct DispatchContext<'a, 'l> {
     log: &'a mut TopicLogView<'l>,
     sub: &'a mut Subscription,
     unacked: &'a mut PerCoreUnackedCounter,
+    parsed: &'a mut ParsedRun,
     key: (TopicKey, SubscriptionKey),
     hidden: Vec<Position>,
     /// The chunks of incomplete messages, which are acknowledged after the pass.
@@ -414,8 +432,8 @@ impl DispatchContext<'_, '_> {
         {
             return passed;
         }
-        let data = match self.read(position, source) {
-            Some(Some(data)) => data,
+        let (data, content) = match self.read_parsed(position, source) {
+            Some(Some(parsed)) => parsed,
             Some(None) => return self.skip_entry(position, source),
             None => return EntryDispatchEligibility::Waits,
         };
@@ -423,7 +441,7 @@ impl DispatchContext<'_, '_> {
         if data.len() >= 1 << 10 {
             self.note_size(cx, position, data.len());
         }
-        let content = match content(&data, self.sub.dispatcher.hash_kind()) {
+        let content = match content {
             EntryContentKind::Messages(content) => content,
             EntryContentKind::Hidden(why) => return self.hide(cx, why, position, source),
         };

@@ -4,10 +4,12 @@ use bytes::Bytes;
 use vela_log::shard::probable_len;
 use vela_log::{LogEntryReadResult, Position, given_up};
 
+use super::parsed::ParsedEntry;
 use super::{DispatchContext, DispatchedEntrySource, ENTRY_COST};
 use crate::commit::catch_up::{RECENT_BLOCKS, STRIDE};
 use crate::compaction::CompactedReadError;
 use crate::context::EngineContext;
+use crate::subscription::content::{EntryContentKind, content};
 use crate::subscription::delayed;
 
 impl DispatchContext<'_, '_> {
@@ -54,6 +56,39 @@ impl DispatchContext<'_, '_> {
             || commits.catch_up.admits(self.key.0);
         self.kept = if may { 0 } else { usize::MAX };
         may
+    }
+
+    /// Like [`Self::read`], and parses the entry.
+    #[inline(always)]
+    pub(super) fn read_parsed(
+        &mut self,
+        position: Position,
+        source: DispatchedEntrySource,
+    ) -> Option<Option<(Bytes, EntryContentKind)>> {
+        let hashed = self.sub.dispatcher.hash_kind();
+        let is_shared = self.parsed.is_wanted() && source == DispatchedEntrySource::New;
+        if is_shared && let Some(known) = self.parsed.get(position) {
+            self.sub.hint = known.hint;
+            let content = match known.hashed == hashed {
+                true => known.content,
+                false => content(&known.data, hashed),
+            };
+            return Some(Some((known.data.clone(), content)));
+        }
+        let Some(data) = self.read(position, source)? else {
+            return Some(None);
+        };
+        let content = content(&data, hashed);
+        if is_shared {
+            let entry = ParsedEntry {
+                data: data.clone(),
+                content,
+                hashed,
+                hint: self.sub.hint,
+            };
+            self.parsed.push(position, entry);
+        }
+        Some(Some((data, content)))
     }
 
     /// Reads an entry. `None`: it must be read from disk first, or is damaged. `Some(None)`: it has been trimmed.

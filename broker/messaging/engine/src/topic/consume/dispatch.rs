@@ -16,7 +16,7 @@ use crate::message::{AckedId, StaticServerError};
 use crate::metadata::MessageAndByteRate;
 use crate::subscription::content::stored_batch_size;
 use crate::subscription::delayed::{self, DelayedDeliveryConfig};
-use crate::subscription::dispatch::DispatchOutcome;
+use crate::subscription::dispatch::{DispatchOutcome, ParsedRun};
 use crate::subscription::{Subscription, TopicLogView, memory, recall, redeliveries, roles};
 use crate::topic::compaction::view_of;
 use crate::topic::produce::terminate;
@@ -150,9 +150,14 @@ impl Topic {
         let (rule, now, readable) = (self.delay_rule(cx), cx.now, self.last_readable());
         let (mut all, mut releases, mut selecting) = (DispatchOutcome::default(), false, None);
         let state = self.state.change(&mut cx.commits.checkpoint);
-        for (key, sub) in self.subs.iter_mut(roles::any) {
+        let mut parsed = ParsedRun::new(self.subs.len());
+        let mut subs = self.subs.iter_mut(roles::any).peekable();
+        while let Some((key, sub)) = subs.next() {
             if !which(key) || !is_dispatched(sub) {
                 continue;
+            }
+            if let Some((_, next)) = subs.peek() {
+                next.prefetch(state);
             }
             if selecting >= Some(POLL_WORK) {
                 (self.next_sub, all.again) = (key.slot() as u32, true);
@@ -181,7 +186,8 @@ impl Topic {
                 memory::measure(sub, log.state, &cx.engine.account, &self.name);
                 set_memory_timer(sub, key, cx.timers, now.ms);
             }
-            let done = sub.dispatch(cx.engine, log, &mut cx.limits.unacked, key, rule, now);
+            let shared = (&mut cx.limits.unacked, &mut parsed);
+            let done = sub.dispatch(cx.engine, log, shared, key, rule, now);
             if let Some(throttle) = &mut sub.throttle {
                 all.again |= cx.limits.dispatch.end_pass(throttle, key, now);
             }
@@ -196,6 +202,7 @@ impl Topic {
                 *selecting.get_or_insert(0) += cx.engine.work - work;
             }
         }
+        drop(subs);
         self.finish_dispatch(cx, &all, selecting.is_some());
         if releases {
             cx.limits.release_unacked();
