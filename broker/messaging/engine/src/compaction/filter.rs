@@ -17,6 +17,7 @@ use vela_proto::{CompressionType, SingleMessageMetadata};
 
 use super::CompactedEntry;
 use super::keys::{LatestMessageByKeyIndex, MessageId};
+use super::stretches::Stretches;
 use crate::base::chunk::Chunk;
 use crate::context::settings::Settings;
 
@@ -53,6 +54,7 @@ pub(super) struct CompactionFilter {
     begun: LatestMessageByKeyIndex,
     /// For each key that has had a chunked message, the first entry of its latest message.
     starts: LatestMessageByKeyIndex,
+    stretches: Stretches,
     retain_keyless: bool,
     /// Maximum uncompressed size of a batch, in bytes.
     unpacked_max: usize,
@@ -79,6 +81,7 @@ impl CompactionFilter {
             chunked: LatestMessageByKeyIndex::default(),
             begun: LatestMessageByKeyIndex::default(),
             starts: LatestMessageByKeyIndex::default(),
+            stretches: Stretches::default(),
             retain_keyless: settings.topic_compaction_retain_null_key,
             unpacked_max: settings.max_message_size as usize,
             decoded_max,
@@ -92,7 +95,8 @@ impl CompactionFilter {
 
     /// Returns the memory used by the key indexes, in bytes.
     pub(super) fn memory(&self) -> usize {
-        self.keys.bytes() + self.chunked.bytes() + self.begun.bytes() + self.starts.bytes()
+        let indexes = [&self.keys, &self.chunked, &self.begun, &self.starts];
+        self.stretches.bytes() + indexes.iter().map(|it| it.bytes()).sum::<usize>()
     }
 
     /// Frees one key of the compaction's in-memory key indexes. Returns `false` if they are empty.
@@ -104,47 +108,66 @@ impl CompactionFilter {
             || self.starts.free_one()
     }
 
-    /// Records each message of an entry as the latest message for its key.
+    /// Records each message of the next new entry as the latest message for its key.
     pub(super) fn learn(&mut self, entry: &CompactedEntry) {
+        self.stretches.push(entry.position, entry.data.len());
         match self.open(&entry.data) {
             CompactionEntryKind::Hidden => {}
             CompactionEntryKind::Chunk(metadata, uuid) => {
-                if let Some(chunk) = self.chunk_in_order(&metadata) {
-                    let first = self.begun.get(&uuid).filter(|_| chunk > 0);
-                    let first = first.map_or(entry.position, |it| it.0);
-                    self.begun.set(&uuid, (first, chunk + 1));
-                }
+                self.stretches.pin();
+                self.learn_chunk(entry.position, &metadata, &uuid);
             }
-            CompactionEntryKind::Opaque(_) => self.unopened += 1,
+            CompactionEntryKind::Opaque(_) => {
+                self.stretches.pin();
+                self.unopened += 1;
+            }
             CompactionEntryKind::Single(metadata) => {
                 let uuid = Chunk::of(&metadata).map(|it| it.uuid.bytes());
                 // A message that may have lost chunks replaces no earlier value, since no consumer could read it.
-                if let Some(key) = metadata.partition_key
-                    && self.chunk_in_order(&metadata).is_some()
-                {
-                    let first = uuid.and_then(|it| self.begun.get(&it));
-                    self.set_latest(key, (entry.position, 0), first.map(|it| it.0));
+                if self.chunk_in_order(&metadata).is_some() {
+                    let first = uuid.and_then(|it| self.begun.get(&it)).map(|it| it.0);
+                    self.set_latest(metadata.partition_key, (entry.position, 0), first);
                 }
                 if let Some(uuid) = uuid {
+                    self.stretches.pin();
                     self.chunked.set(&uuid, (entry.position, 0));
                 }
             }
             CompactionEntryKind::Batch(payload, count) => {
                 for (index, message) in BatchReader::new(&payload, count).flatten().enumerate() {
-                    if let Some(key) = key_of(&message) {
-                        self.set_latest(key, (entry.position, index), None);
-                    }
+                    self.set_latest(key_of(&message), (entry.position, index), None);
                 }
             }
         }
     }
 
+    fn learn_chunk(&mut self, at: Position, metadata: &MetadataView<'_>, uuid: &[u8]) {
+        if let Some(chunk) = self.chunk_in_order(metadata) {
+            let first = self.begun.get(uuid).filter(|_| chunk > 0);
+            let first = first.map_or(at, |it| it.0);
+            self.begun.set(uuid, (first, chunk + 1));
+        }
+    }
+
     /// Records a key's latest message, which begins at `first_chunk` if it is chunked.
-    fn set_latest(&mut self, key: &[u8], id: MessageId, first_chunk: Option<Position>) {
-        self.keys.set(key, id);
+    fn set_latest(&mut self, key: Option<&[u8]>, id: MessageId, first_chunk: Option<Position>) {
+        self.stretches.count(key.is_some() || self.retain_keyless);
+        let Some(key) = key else { return };
+        if let Some((replaced, _)) = self.keys.set(key, id) {
+            self.stretches.replace(replaced);
+        }
         if first_chunk.is_some() || self.starts.get(key).is_some() {
             self.starts.set(key, (first_chunk.unwrap_or(id.0), 0));
         }
+    }
+
+    /// Removes a stretch of new entries after `after` without reading it, if none of its messages
+    /// stays. Returns its last entry.
+    pub(super) fn skip_replaced(&mut self, after: Position) -> Option<Position> {
+        let (last, messages) = self.stretches.replaced_after(after)?;
+        self.removed += messages;
+        self.cost += MESSAGE_COST;
+        Some(last)
     }
 
     pub(super) fn lacks_chunks(&self, entry: &CompactedEntry) -> bool {
@@ -158,9 +181,9 @@ impl CompactionFilter {
         if has_room
             && entry.unfinished
             && is_chunk
-            && matches!(self.open(&entry.data), CompactionEntryKind::Chunk(..))
+            && let CompactionEntryKind::Chunk(metadata, uuid) = self.open(&entry.data)
         {
-            self.learn(entry);
+            self.learn_chunk(entry.position, &metadata, &uuid);
         }
     }
 

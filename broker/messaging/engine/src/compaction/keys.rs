@@ -21,13 +21,13 @@ pub(super) struct LatestMessageByKeyIndex {
 }
 
 impl LatestMessageByKeyIndex {
-    pub(super) fn set(&mut self, key: &[u8], id: MessageId) {
+    /// Returns the message that was the latest before.
+    pub(super) fn set(&mut self, key: &[u8], id: MessageId) -> Option<MessageId> {
         if let Some(last) = self.last.get_mut(key) {
-            *last = id;
-        } else {
-            self.bytes += key.len() + KEY_COST;
-            self.last.insert(key.into(), id);
+            return Some(std::mem::replace(last, id));
         }
+        self.bytes += key.len() + KEY_COST;
+        self.last.insert(key.into(), id)
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<MessageId> {

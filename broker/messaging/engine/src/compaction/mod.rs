@@ -8,6 +8,7 @@ mod filter;
 mod keys;
 mod pass;
 mod reader;
+mod stretches;
 mod view;
 
 pub(crate) use self::entry::{CompactedEntry, intersect};

@@ -246,6 +246,12 @@ impl CompactionRunState {
     }
 
     fn copy(&mut self, step: &mut CompactionContext<'_>) -> Result<(), CompactionPauseReason> {
+        if self.old.is_none_or(|old| self.done >= old.last)
+            && let Some(last) = self.filter.skip_replaced(self.done)
+        {
+            self.done = last;
+            return Ok(());
+        }
         let Some(mut entry) = self.next(step)? else {
             self.phase = CompactionPhase::Free;
             return Ok(());
