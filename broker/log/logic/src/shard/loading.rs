@@ -26,6 +26,8 @@ pub const READS_MAX: usize = 32;
 /// Maximum number of queued block reads. A topic whose request is rejected is woken when the queue
 /// has space.
 const WANTED_MAX: usize = 4096;
+/// Number of whole blocks that are read ahead of a sequential reader.
+const BLOCKS_AHEAD: usize = 3;
 /// Number of most recently committed blocks that count as new. Reads of new blocks may overtake
 /// reads of older ones.
 pub(super) const NEW_BLOCKS: u64 = 16;
@@ -108,6 +110,18 @@ impl BlockReadQueue {
             && !self.bad.contains_key(&seq)
     }
 
+    /// Queues the read of a whole block, unless it is requested. Returns `false` if the queue is full.
+    fn want_block(&mut self, seq: u64, bytes: usize) -> bool {
+        if !self.requested.contains(&seq) && !self.wanted_set.contains(&seq) {
+            if self.wanted.len() >= WANTED_MAX {
+                return false;
+            }
+            self.wanted.push_back((seq, QueuedBlockRead::Block(bytes)));
+            self.wanted_set.insert(seq);
+        }
+        true
+    }
+
     pub(super) fn want_ranges(&mut self, read: BlockRangeReadRequest) {
         let seq = *read.blocks().start();
         self.wanted
@@ -124,6 +138,12 @@ impl BlockReadQueue {
             self.refused.push_back(topic);
         }
     }
+}
+
+/// Estimates the size of a topic's entries in the block of `at`, in bytes.
+fn probable_bytes(ledgers: &TopicLedgerList, at: Position) -> usize {
+    let entries = ledgers.locate(at).map_or(0, |it| it.end - it.first);
+    probable_len(ledgers, at) * entries as usize
 }
 
 impl ShardLog {
@@ -179,10 +199,8 @@ impl ShardLog {
                 return LogEntryReadResult::Gone;
             };
             let read = self.read_in_ranges(ledgers, topic, at, hint);
-            return read.unwrap_or_else(|| {
-                let bytes = probable_len(ledgers, at) * (place.end - place.first) as usize;
-                self.want(place.seq, bytes, topic)
-            });
+            return read
+                .unwrap_or_else(|| self.want(place.seq, probable_bytes(ledgers, at), topic));
         }
         let in_order = hint.leads_to(topic, at, 0);
         let Some(read) = self.cold.read(ledgers, topic, at, in_order) else {
@@ -313,6 +331,34 @@ impl ShardLog {
             .then_some(None)
     }
 
+    /// Requests the blocks that a sequential reader needs after the block of `at`, if they have no
+    /// outline. It only fills an idle disk, so that it neither delays nor evicts what readers await.
+    #[cold]
+    pub(super) fn read_blocks_ahead(&mut self, ledgers: &TopicLedgerList, at: Position) {
+        let room = self.config.cache_bytes / 8;
+        let ahead = BLOCKS_AHEAD.min(room / self.config.block_bytes);
+        let next_block = |at: &Position| {
+            let last = Position::new(at.ledger, ledgers.locate(*at)?.end - 1);
+            ledgers.next(last)
+        };
+        for at in std::iter::successors(Some(at), next_block).take(1 + ahead) {
+            let (loading, bytes) = (&mut self.loading, probable_bytes(ledgers, at));
+            let Some(seq) = ledgers.locate(at).map(|it| it.seq) else {
+                return;
+            };
+            if loading.wanted.len() + loading.requested.len() > ahead
+                || bytes > room
+                || !self.ranges.outlines.is_before(seq)
+                || loading.bad.contains_key(&seq)
+            {
+                return;
+            }
+            if !self.cache.contains(seq) {
+                loading.want_block(seq, bytes);
+            }
+        }
+    }
+
     #[cold]
     fn want(&mut self, seq: u64, bytes: usize, topic: TopicId) -> LogEntryReadResult {
         let loading = &mut self.loading;
@@ -322,15 +368,9 @@ impl ShardLog {
             None if seq > self.committed => return LogEntryReadResult::Miss,
             None => {}
         }
-        if !loading.requested.contains(&seq) && !loading.wanted_set.contains(&seq) {
-            if loading.wanted.len() >= WANTED_MAX {
-                loading.refuse(topic);
-                return LogEntryReadResult::Miss;
-            }
-            loading
-                .wanted
-                .push_back((seq, QueuedBlockRead::Block(bytes)));
-            loading.wanted_set.insert(seq);
+        if !loading.want_block(seq, bytes) {
+            loading.refuse(topic);
+            return LogEntryReadResult::Miss;
         }
         loading.waiting.insert((seq, topic));
         LogEntryReadResult::Miss

@@ -98,6 +98,53 @@ fn blocks_fill_while_the_disk_is_busy() {
     assert!(one.shard.is_idle() && one.shard.uncommitted_bytes() == 0);
 }
 
+/// Writes ten blocks of one entry each, and restarts with a cache of `cache_bytes`.
+fn restarted(cache_bytes: usize) -> (One, Vec<Block>) {
+    let (mut one, mut blocks) = (One::new(CONFIG), Vec::new());
+    for _ in 0..10 {
+        one.publish(b"x");
+        one.shard.end_turn();
+        blocks.extend(one.shard.next_write());
+        one.shard.commit_all();
+    }
+    let config = ShardLogConfig {
+        cache_bytes,
+        ..CONFIG
+    };
+    one.shard = ShardLog::new(0, 2, 11, config);
+    (one, blocks)
+}
+
+#[test]
+fn blocks_are_read_ahead_of_a_sequential_reader_if_the_cache_has_room() {
+    let each = |blocks: std::ops::RangeInclusive<u64>| blocks.map(|seq| vec![seq]);
+    let ahead = [vec![1], vec![2, 3, 4, 5]].into_iter().chain(each(6..=10));
+    for (cache_bytes, expected) in [
+        (1 << 20, Vec::from_iter(ahead)),
+        (20_000, Vec::from_iter(each(1..=10))),
+    ] {
+        let (mut one, blocks) = restarted(cache_bytes);
+        let (mut hint, mut entry, mut all) = (SequentialReadHint::default(), 0, Vec::new());
+        while entry < 10 {
+            let read = (one.shard).read_entry(&one.ledgers, 0, p(1, entry), &mut hint);
+            entry += i64::from(read != LogEntryReadResult::Miss);
+            let reads = one.shard.take_reads();
+            for block in blocks.iter().filter(|it| reads.contains(&it.seq())) {
+                (one.shard.on_block_read(block.seq(), Ok(block.clone()))).unwrap();
+            }
+            all.extend((!reads.is_empty()).then_some(reads));
+        }
+        assert_eq!(all, expected);
+    }
+}
+
+#[test]
+fn nothing_is_read_ahead_of_a_single_entry() {
+    let (mut one, _) = restarted(1 << 20);
+    assert_eq!(one.read(4), LogEntryReadResult::Miss);
+    assert_eq!(one.shard.take_reads(), [5]);
+}
+
 #[test]
 fn budget() {
     let mut one = One::new(ShardLogConfig {

@@ -3,6 +3,32 @@
 use super::*;
 
 #[test]
+fn long_blocks_are_read_together_and_damage_in_one_is_noticed() {
+    let options = FileWalOptions {
+        segment_bytes: 4 << 20,
+        ..small()
+    };
+    let (data, mut wal) = fresh(options);
+    for fill in 1..=6 {
+        put(&mut wal, &[vec![fill; 300_000]]);
+    }
+    let path = segment(data.path(), 1);
+    flip(&path, layout(&path)[2].0 + 1000);
+    (1..=6).for_each(|seq| wal.read(seq, seq).unwrap());
+    let mut intact = Vec::new();
+    event(&mut wal, |event| {
+        if let WalEvent::Read { seq, result, .. } = event {
+            let is_intact = result.as_ref().is_ok_and(|it| !it.is_salvaged());
+            assert!(!is_intact || result.as_ref().unwrap().bytes()[1000] == *seq as u8);
+            intact.push((*seq, is_intact));
+        }
+        intact.len() == 6
+    });
+    intact.sort_unstable();
+    assert_eq!(intact, Vec::from_iter((1..=6).map(|seq| (seq, seq != 3))));
+}
+
+#[test]
 fn a_last_block_cut_at_any_byte_keeps_its_earlier_records_and_starts() {
     let (data, mut wal) = fresh(small());
     put(&mut wal, &[b"first".to_vec()]);
