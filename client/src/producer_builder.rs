@@ -36,6 +36,7 @@ pub(crate) struct ProducerBuilderSettings {
     pub(crate) routing: RoutingMode,
     pub(crate) hashing: HashingScheme,
     pub(crate) lazy_partitions: bool,
+    non_partitioned: bool,
     pub(crate) auto_update_partitions: Option<Duration>,
 }
 
@@ -48,6 +49,7 @@ impl ProducerBuilder<Bytes> {
             routing: RoutingMode::default(),
             hashing: HashingScheme::default(),
             lazy_partitions: false,
+            non_partitioned: false,
             auto_update_partitions: Some(Duration::from_secs(60)),
         };
         Self {
@@ -76,6 +78,13 @@ impl<T: 'static> ProducerBuilder<T> {
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.settings.config.name = Some(name.into());
+        self
+    }
+
+    /// Declares that the topic is not partitioned, which saves the request for its partition count.
+    #[must_use]
+    pub fn non_partitioned(mut self) -> Self {
+        self.settings.non_partitioned = true;
         self
     }
 
@@ -246,7 +255,7 @@ impl<T: 'static> ProducerBuilder<T> {
         let partitions = match topic.partition_index() {
             // A name with a partition suffix is treated as a non-partitioned topic.
             Some(_) => 0,
-            None if topic.is_scalable() => 0,
+            None if topic.is_scalable() || self.settings.non_partitioned => 0,
             None => self.client.partitions(topic.as_str()).await?,
         };
         let limit = self.settings.max_pending_messages;

@@ -199,3 +199,36 @@ def test_permissions_and_limits_of_the_broker_apply(make_broker, tmp_path):
         assert (fits["errorCode"], large["errorCode"]) == (0, 2) and "4096" in large["errorMsg"]
         secured.do("POST", f"/admin/v2/{path_of(TOPIC)}/permissions/stranger", ["produce"])
         assert [send("stranger", domain)[0] for domain in ("persistent", "non-persistent")] == [200, 401]
+
+
+def call_on(connection, topic, headers=()):
+    body = json.dumps({"messages": [{"payload": "x"}]})
+    connection.request("POST", f"/topics/{path_of(topic)}", body, {"Content-Type": "application/json", **dict(headers)})
+    answer = connection.getresponse()
+    answer.read()
+    return answer.status
+
+
+def test_consecutive_requests_share_a_connection_and_leave_no_producer(make_broker, topic):
+    broker = make_broker().start()
+    with closing(HTTPConnection(broker.admin.removeprefix("http://"))) as connection:
+        web = WebPort(broker)
+        web.admin("PUT", topic)
+        assert [call_on(connection, topic) for _ in range(20)] == [200] * 20
+        assert web.admin("GET", f"{topic}/stats")["publishers"] == []
+        web.admin("DELETE", topic)
+        assert call_on(connection, topic) == 500
+        eventually(lambda: broker.metric("pulsar_connection_created_total_count") > 0, "the connections are counted")
+        eventually(lambda: broker.metric("pulsar_active_connections") == 0, "the idle connection to the core is closed")
+        assert broker.metric("pulsar_connection_created_total_count") < 5
+
+
+def test_a_request_does_not_inherit_the_role_of_the_one_before(make_broker, tmp_path):
+    with secured_broker(make_broker, tmp_path) as secured:
+        with closing(HTTPConnection(secured.process.admin.removeprefix("http://"))) as connection:
+            def send(role):
+                return call_on(connection, TOPIC, {"Authorization": f"Bearer {secured.token(role)}"})
+
+            assert [send(role) for role in ("producer", "stranger", "producer")] == [200, 401, 200]
+            secured.do("DELETE", "/admin/v2/namespaces/sec/ns/permissions/producer")
+            assert send("producer") == 401

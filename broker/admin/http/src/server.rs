@@ -425,10 +425,12 @@ impl HttpConnection {
         certificate: Option<PeerCertificate>,
     ) {
         let app = TowerToHyperService::new(self.app);
+        let link = crate::gateway::KeptLink::default();
         let service = service_fn(move |mut request: Request<Incoming>| {
             self.requested.notify_one();
             let extensions = request.extensions_mut();
             extensions.insert(ConnectInfo(self.peer));
+            extensions.insert(link.clone());
             extensions.insert(self.pending.clone());
             extensions.insert(self.permit.clone());
             if let Some(spare) = &self.spare {

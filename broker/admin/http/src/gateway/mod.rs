@@ -1,7 +1,7 @@
 //! The gateway for publishing and consuming on the web port: WebSocket, REST produce and dead
 //! letter replay.
 //!
-//! Each WebSocket and each request has its own internal Pulsar client (`vela-client`), with one
+//! Each WebSocket and each running request has its own internal Pulsar client (`vela-client`), with one
 //! binary protocol connection to a core (engine thread). That connection has the HTTP client's role
 //! and address, so the engine applies its usual permissions and limits. In a cluster, the client
 //! has one more such connection to each other broker whose topics it uses.
@@ -46,7 +46,7 @@ use vela_proto::ServerError;
 use vela_system::sockets::SocketBufferBudget;
 
 pub(crate) use self::own_producer::InternalSuperUserProducer;
-pub(crate) use self::rest::NAME_LOCK;
+pub(crate) use self::rest::{KeptLink, NAME_LOCK};
 pub(crate) use self::websocket::misspelled_path;
 
 /// Timeout for opening a producer or consumer.

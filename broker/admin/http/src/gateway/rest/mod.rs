@@ -1,10 +1,12 @@
 //! REST produce: `POST /topics/DOMAIN/TENANT/NAMESPACE/TOPIC`. A request opens producers and
 //! publishes its messages. The response is sent once every message has a receipt or an error.
 
+mod kept_link;
 mod names;
 mod request;
 mod schema;
 
+pub(crate) use self::kept_link::KeptLink;
 pub(crate) use self::names::{NAME_LOCK, ProducerNameLockManager};
 
 use self::names::ProducerNameLockGuard;
@@ -21,12 +23,12 @@ use crate::routes::Operation::Produce;
 use crate::routes::{AuthorizedRoutes, post};
 use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
+use axum::Extension;
 use axum::http::StatusCode;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use serde::Serialize;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use vela_base::backoff::Backoff;
 use vela_client::{Client, Error, MessageId, Producer, SchemaInfo, SendFuture};
@@ -83,6 +85,7 @@ struct RestPartitionProducer {
 async fn produce(
     api: ApiState,
     caller: GatewayHttpCaller,
+    kept: Option<Extension<KeptLink>>,
     mut target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -96,9 +99,9 @@ async fn produce(
     let request = RestProduceRequest::read(&body)?;
     let topics = confirmed_topics(&api, &mut target, request.messages.len()).await?;
     let name = claim_name(&gateway.producer_names, target.name.base(), &request).await?;
-    let link = gateway
-        .link(&caller, "REST")
-        .map_err(|error| refusal(&error))?;
+    let Extension(kept) = kept.unwrap_or_default();
+    let link = (kept.take(&caller)).map_or_else(|| gateway.link(&caller, "REST"), Ok);
+    let link = link.map_err(|error| refusal(&error))?;
     let schema = schema_of(&link.client, &target.name, &request).await?;
     let encoder = RestPayloadEncoder::of(&schema).map_err(|text| failed(&text))?;
     let destinations = open(
@@ -124,15 +127,13 @@ async fn produce(
     });
     // Close the producers, so that the topic releases the producer name before the next request
     // uses it.
-    let closing: JoinSet<_> = producers()
-        .cloned()
-        .map(|producer| async move { producer.close().await })
-        .collect();
-    let closed = timeout(CLOSE_TIMEOUT, closing.join_all()).await;
-    if !closed
-        .as_ref()
-        .is_ok_and(|each| each.iter().all(Result::is_ok))
+    let closed = timeout(CLOSE_TIMEOUT, join_all(producers().map(Producer::close))).await;
+    let closed = closed.as_deref();
+    if closed.is_ok_and(|each| each.iter().all(Result::is_ok))
+        && producers().count() == destinations.len()
     {
+        kept.put(caller, link);
+    } else {
         tracing::debug!(topic = %target.name, ?closed, "a REST producer is closed with its connection");
     }
     response::json(&RestProduceResponse {
@@ -267,26 +268,20 @@ async fn open(
     schema: Option<&SchemaInfo>,
     name: Option<&str>,
 ) -> Vec<RestPartitionProducer> {
-    let (schema, name) = (schema.cloned().map(Arc::new), name.map(Arc::<str>::from));
-    let opening = topics.into_iter().map(|(partition, topic)| {
-        let (client, schema, name) = (client.clone(), schema.clone(), name.clone());
-        async move {
-            let producer = match topic {
-                Some(topic) => open_one(&client, &topic, schema.as_deref(), name.as_deref()).await,
-                None => Err(Error::Broker {
-                    code: ServerError::TopicNotFound,
-                    message: format!("The topic has no partition {partition}"),
-                }),
-            };
-            RestPartitionProducer {
-                partition,
-                producer,
-            }
+    let opening = topics.into_iter().map(|(partition, topic)| async move {
+        let producer = match topic {
+            Some(topic) => open_one(client, &topic, schema, name).await,
+            None => Err(Error::Broker {
+                code: ServerError::TopicNotFound,
+                message: format!("The topic has no partition {partition}"),
+            }),
+        };
+        RestPartitionProducer {
+            partition,
+            producer,
         }
     });
-    let mut destinations = opening.collect::<JoinSet<_>>().join_all().await;
-    destinations.sort_by_key(|each| each.partition);
-    destinations
+    join_all(opening).await
 }
 
 /// Opens a producer, and retries for up to [`NAME_GRACE`] while its name is in use. An abandoned
@@ -302,6 +297,7 @@ async fn open_one(
     let mut backoff = Backoff::new(REOPEN_FIRST, NAME_GRACE);
     loop {
         let builder = client.producer(topic.as_str()).batching(false);
+        let builder = builder.non_partitioned();
         let mut builder = builder.schema(PassThroughSchema(schema.cloned()));
         if let Some(name) = name {
             builder = builder.name(name);
