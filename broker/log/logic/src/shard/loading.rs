@@ -64,6 +64,8 @@ pub(super) struct BlockReadQueue {
     room: ReadMemoryBudget,
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
+    /// The blocks that are read ahead and that no reader has reached, with their estimated sizes.
+    ahead: Vec<(u64, usize)>,
     bad: FxHashMap<u64, BlockReadFailureKind>,
     /// Whether the block cache may contain blocks salvaged from damage.
     has_salvaged: bool,
@@ -332,29 +334,40 @@ impl ShardLog {
     }
 
     /// Requests the blocks that a sequential reader needs after the block of `at`, if they have no
-    /// outline. It only fills an idle disk, so that it neither delays nor evicts what readers await.
+    /// outline. It only fills an idle disk, and the blocks that no reader has reached yet take at
+    /// most an eighth of the cache.
     #[cold]
     pub(super) fn read_blocks_ahead(&mut self, ledgers: &TopicLedgerList, at: Position) {
-        let room = self.config.cache_bytes / 8;
-        let ahead = BLOCKS_AHEAD.min(room / self.config.block_bytes);
+        let (loading, cache) = (&mut self.loading, &self.cache);
+        let reached = ledgers.locate(at).map(|it| it.seq);
+        loading.ahead.retain(|(seq, _)| {
+            let is_asked = loading.wanted_set.contains(seq) || loading.requested.contains(seq);
+            Some(*seq) != reached && (is_asked || cache.contains(*seq))
+        });
         let next_block = |at: &Position| {
             let last = Position::new(at.ledger, ledgers.locate(*at)?.end - 1);
             ledgers.next(last)
         };
-        for at in std::iter::successors(Some(at), next_block).take(1 + ahead) {
-            let (loading, bytes) = (&mut self.loading, probable_bytes(ledgers, at));
+        for at in std::iter::successors(Some(at), next_block).take(1 + BLOCKS_AHEAD) {
             let Some(seq) = ledgers.locate(at).map(|it| it.seq) else {
                 return;
             };
-            if loading.wanted.len() + loading.requested.len() > ahead
-                || bytes > room
+            if cache.contains(seq) || loading.ahead.iter().any(|it| it.0 == seq) {
+                continue;
+            }
+            let bytes = probable_bytes(ledgers, at);
+            let charged = bytes.max(self.config.block_bytes);
+            let unreached: usize = loading.ahead.iter().map(|it| it.1).sum();
+            if loading.wanted.len() + loading.requested.len() > BLOCKS_AHEAD
+                || loading.ahead.len() >= READS_MAX
+                || unreached + charged > self.config.cache_bytes / 8
                 || !self.ranges.outlines.is_before(seq)
                 || loading.bad.contains_key(&seq)
             {
                 return;
             }
-            if !self.cache.contains(seq) {
-                loading.want_block(seq, bytes);
+            if loading.want_block(seq, bytes) && Some(seq) != reached {
+                loading.ahead.push((seq, charged));
             }
         }
     }

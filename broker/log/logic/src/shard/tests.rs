@@ -139,6 +139,23 @@ fn blocks_are_read_ahead_of_a_sequential_reader_if_the_cache_has_room() {
 }
 
 #[test]
+fn the_readers_of_a_shard_share_the_room_for_reading_ahead() {
+    let (mut one, blocks) = restarted(8 * 2 * CONFIG.block_bytes);
+    let mut enter = |entry| {
+        let mut hint = SequentialReadHint::after(0, p(1, entry - 1));
+        (one.shard).read_entry(&one.ledgers, 0, p(1, entry), &mut hint);
+        let reads = one.shard.take_reads();
+        for block in blocks.iter().filter(|it| reads.contains(&it.seq())) {
+            (one.shard.on_block_read(block.seq(), Ok(block.clone()))).unwrap();
+        }
+        reads
+    };
+    assert_eq!(enter(1), [2, 3, 4]);
+    assert_eq!(enter(6), [7]);
+    assert_eq!(enter(2), [5]);
+}
+
+#[test]
 fn nothing_is_read_ahead_of_a_single_entry() {
     let (mut one, _) = restarted(1 << 20);
     assert_eq!(one.read(4), LogEntryReadResult::Miss);
