@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import socket
 import time
 from urllib.parse import quote
 
@@ -396,3 +397,13 @@ def test_frames_that_break_the_protocol(web, topic, sent, code):
     producer = web.producer(topic)
     producer.socket.sendall(sent)
     assert producer.end().code == code
+
+
+def test_waiting_deliveries_share_their_writes(web, topic):
+    web.admin("PUT", f"{topic}/subscription/s")
+    web.producer(topic, "batchingEnabled=true").publish(*[b"x"] * 500)
+    consumer = web.consumer(topic)
+    assert payloads(consumer, 500) == [b"x"] * 500
+    # This is `tcpi_data_segs_in` of Linux's `struct tcp_info`.
+    segments = int.from_bytes(consumer.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160)[152:156], "little")
+    assert 0 < segments < 250
