@@ -4,7 +4,7 @@ import json
 import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 
 import pulsar
@@ -221,6 +221,15 @@ def test_consecutive_requests_share_a_connection_and_leave_no_producer(make_brok
         eventually(lambda: broker.metric("pulsar_connection_created_total_count") > 0, "the connections are counted")
         eventually(lambda: broker.metric("pulsar_active_connections") == 0, "the idle connection to the core is closed")
         assert broker.metric("pulsar_connection_created_total_count") < 5
+
+
+def test_idle_http_connections_take_no_place_under_a_connection_limit(make_broker, topic):
+    broker = make_broker(arguments=["--broker-max-connections-per-ip", "4"]).start()
+    WebPort(broker).admin("PUT", topic)
+    with ExitStack() as stack:
+        for _ in range(8):
+            connection = stack.enter_context(closing(HTTPConnection(broker.admin.removeprefix("http://"))))
+            assert call_on(connection, topic) == 200
 
 
 def test_a_request_does_not_inherit_the_role_of_the_one_before(make_broker, tmp_path):

@@ -8,10 +8,11 @@ use futures_util::FutureExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::AbortHandle;
+use vela_config::Settings;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
 
-/// How long an unused connection to a core stays open. It counts towards the connection limits.
+/// How long an unused connection to a core stays open.
 const KEPT_MS: u64 = 1000;
 
 /// The internal client of an HTTP connection's last REST request. It ends with that connection.
@@ -45,8 +46,17 @@ impl KeptLink {
         (!is_lost && user == (caller.principal.clone(), caller.payer)).then_some(link)
     }
 
-    /// Keeps a client that has no producers left.
-    pub(super) fn put(&self, caller: GatewayHttpCaller, link: InternalPulsarClient) {
+    /// Keeps a client that has no producers left, unless it could take another client's place under
+    /// a connection limit.
+    pub(super) fn put(
+        &self,
+        settings: &Settings,
+        caller: GatewayHttpCaller,
+        link: InternalPulsarClient,
+    ) {
+        if settings.broker_max_connections > 0 || settings.broker_max_connections_per_ip > 0 {
+            return;
+        }
         let slot = Arc::downgrade(&self.0);
         let expiry = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(KEPT_MS)).await;

@@ -129,12 +129,10 @@ async fn produce(
     // uses it.
     let closed = timeout(CLOSE_TIMEOUT, join_all(producers().map(Producer::close))).await;
     let closed = closed.as_deref();
-    if closed.is_ok_and(|each| each.iter().all(Result::is_ok))
-        && producers().count() == destinations.len()
-    {
-        kept.put(caller, link);
-    } else {
+    if !closed.is_ok_and(|each| each.iter().all(Result::is_ok)) {
         tracing::debug!(topic = %target.name, ?closed, "a REST producer is closed with its connection");
+    } else if producers().count() == destinations.len() {
+        kept.put(&api.settings(), caller, link);
     }
     response::json(&RestProduceResponse {
         message_publish_results: results?,
