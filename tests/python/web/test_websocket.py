@@ -3,8 +3,8 @@
 import base64
 import json
 import os
-import socket
 import time
+from socket import IPPROTO_TCP, TCP_INFO
 from urllib.parse import quote
 
 import pulsar
@@ -405,5 +405,5 @@ def test_waiting_deliveries_share_their_writes(web, topic):
     consumer = web.consumer(topic)
     assert payloads(consumer, 500) == [b"x"] * 500
     # This is `tcpi_data_segs_in` of Linux's `struct tcp_info`.
-    segments = int.from_bytes(consumer.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160)[152:156], "little")
+    segments = int.from_bytes(consumer.socket.getsockopt(IPPROTO_TCP, TCP_INFO, 160)[152:156], "little")
     assert 0 < segments < 250
