@@ -117,6 +117,7 @@ fn producer_option(
         ("block_if_queue_full", _) => it.block_if_queue_full(read(value)?),
         ("initial_sequence_id", _) => it.initial_sequence_id(read(value)?),
         ("initial_subscription_name", text) => it.initial_subscription_name(text),
+        ("non_partitioned", _) => it.non_partitioned(),
         ("routing_mode", "SinglePartition") => it.routing_mode(RoutingMode::SinglePartition),
         ("hashing_scheme", "Murmur3_32Hash") => it.hashing_scheme(HashingScheme::Murmur3_32Hash),
         ("lazy_start_partitioned_producers", _) => {

@@ -22,6 +22,7 @@ PRODUCER: ProducerTable = {
     "block_if_queue_full": lambda c: c.it.is_patient,
     "initial_sequence_id": choices.first_sequence_id,
     "initial_subscription_name": lambda c: when(c.it.app.has("plain"), c.maybe("unread")),
+    "non_partitioned": lambda c: when(c.it.app.has("plain"), c.maybe(True)),
     "routing_mode": lambda c: when(not c.it.app.has("scalable"), c.maybe("SinglePartition")),
     "hashing_scheme": ["Murmur3_32Hash"],
     "lazy_start_partitioned_producers": [True],
