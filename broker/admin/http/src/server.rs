@@ -4,6 +4,10 @@
 //! connections](crate::spare). A client that is idle, sends its headers or body slowly, or does not
 //! read its response is disconnected after `httpServerIdleTimeout`.
 
+mod connection_state;
+
+pub(crate) use self::connection_state::ConnectionState;
+
 use crate::ApiState;
 use crate::pool::{FairPermitPool, FairPoolPermit};
 use crate::socket::BufferLimitedSocket;
@@ -425,12 +429,12 @@ impl HttpConnection {
         certificate: Option<PeerCertificate>,
     ) {
         let app = TowerToHyperService::new(self.app);
-        let link = crate::gateway::KeptLink::default();
+        let state = ConnectionState::default();
         let service = service_fn(move |mut request: Request<Incoming>| {
             self.requested.notify_one();
             let extensions = request.extensions_mut();
             extensions.insert(ConnectInfo(self.peer));
-            extensions.insert(link.clone());
+            extensions.insert(state.clone());
             extensions.insert(self.pending.clone());
             extensions.insert(self.permit.clone());
             if let Some(spare) = &self.spare {

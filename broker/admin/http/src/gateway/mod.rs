@@ -46,7 +46,7 @@ use vela_proto::ServerError;
 use vela_system::sockets::SocketBufferBudget;
 
 pub(crate) use self::own_producer::InternalSuperUserProducer;
-pub(crate) use self::rest::{KeptLink, NAME_LOCK};
+pub(crate) use self::rest::NAME_LOCK;
 pub(crate) use self::websocket::misspelled_path;
 
 /// Timeout for opening a producer or consumer.

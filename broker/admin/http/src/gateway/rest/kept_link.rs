@@ -17,7 +17,7 @@ const KEPT_MS: u64 = 1000;
 
 /// The internal client of an HTTP connection's last REST request. It ends with that connection.
 #[derive(Clone, Default)]
-pub(crate) struct KeptLink(Arc<Mutex<Option<IdleLink>>>);
+pub(super) struct KeptLink(Arc<Mutex<Option<IdleLink>>>);
 
 struct IdleLink {
     link: InternalPulsarClient,

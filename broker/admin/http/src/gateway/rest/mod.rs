@@ -6,9 +6,9 @@ mod names;
 mod request;
 mod schema;
 
-pub(crate) use self::kept_link::KeptLink;
 pub(crate) use self::names::{NAME_LOCK, ProducerNameLockManager};
 
+use self::kept_link::KeptLink;
 use self::names::ProducerNameLockGuard;
 use self::request::{RestProduceMessage, RestProduceRequest, failed};
 pub(super) use self::schema::PassThroughSchema;
@@ -21,6 +21,7 @@ use crate::body::RequestBody;
 use crate::response::{self, ApiError};
 use crate::routes::Operation::Produce;
 use crate::routes::{AuthorizedRoutes, post};
+use crate::server::ConnectionState;
 use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use axum::Extension;
@@ -85,7 +86,7 @@ struct RestPartitionProducer {
 async fn produce(
     api: ApiState,
     caller: GatewayHttpCaller,
-    kept: Option<Extension<KeptLink>>,
+    connection: Option<Extension<ConnectionState>>,
     mut target: TopicPathParams,
     body: RequestBody,
 ) -> ApiResult {
@@ -99,7 +100,7 @@ async fn produce(
     let request = RestProduceRequest::read(&body)?;
     let topics = confirmed_topics(&api, &mut target, request.messages.len()).await?;
     let name = claim_name(&gateway.producer_names, target.name.base(), &request).await?;
-    let Extension(kept) = kept.unwrap_or_default();
+    let kept: KeptLink = connection.unwrap_or_default().get();
     let link = (kept.take(&caller)).map_or_else(|| gateway.link(&caller, "REST"), Ok);
     let link = link.map_err(|error| refusal(&error))?;
     let schema = schema_of(&link.client, &target.name, &request).await?;
