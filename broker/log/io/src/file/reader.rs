@@ -3,14 +3,13 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use bytes::Bytes;
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::{Errno, pread};
 
 use super::super::regular;
-use super::DiskOperation;
 use super::errors::wal_error;
 use super::recover::corrupt;
 use super::segment::{
@@ -18,7 +17,7 @@ use super::segment::{
 };
 use super::shared::{DiskIoCompletion, FileWalSharedState};
 use super::table_files::enable_direct_io;
-use super::threads::DiskThreadJob;
+use super::{DiskOperation, SyncMode};
 use vela_log::block::salvage::salvage_records;
 use vela_log::block::{AlignedBuf, Block, HEADER_LEN, PAGE, salt_of};
 use vela_log::stored::header_in;
@@ -45,46 +44,6 @@ pub(super) struct BlockReadJob {
     pub(super) block: BlockReadTarget,
     /// The block's offset in its segment, or `None` if the reader must scan for it.
     pub(super) offset: Option<u64>,
-    /// Whether the block may be read with direct IO.
-    pub(super) may_be_direct: bool,
-}
-
-/// A long block that has been located, to be read with direct IO beside other such blocks.
-pub(super) struct BlockTransfer {
-    job: BlockReadJob,
-    path: PathBuf,
-    offset: u64,
-}
-
-impl BlockReadJob {
-    fn report(&self, log: &FileWalSharedState, result: Result<Block, WalError>) {
-        log.report(DiskIoCompletion::Read {
-            token: self.token,
-            seq: self.block.seq,
-            segment: self.block.segment.id,
-            result,
-        });
-    }
-}
-
-impl BlockTransfer {
-    /// Reads the block and reports it to its log. After any failure, the [`BlockReader`] repeats the
-    /// read through the page cache, and diagnoses it.
-    pub(super) fn run(self, log: Arc<FileWalSharedState>) {
-        let Self { job, path, offset } = self;
-        let file = regular::open(&path).ok().filter(|_| !log.stopping());
-        match file.map(|file| read_block(&file, &path, offset, job.block, read_directly)) {
-            Some(Ok(block)) => job.report(&log, Ok(block)),
-            _ => log.send(DiskThreadJob::Read(Arc::clone(&log), job)),
-        }
-    }
-}
-
-/// The outcome of the [`BlockReader`]'s part of a read.
-enum Located {
-    Read(Block),
-    /// The block is long, and begins at this offset.
-    Long(u64),
 }
 
 /// The reader's cached file handle and block offsets for one segment.
@@ -124,22 +83,18 @@ pub(super) struct BlockReader {
 }
 
 impl BlockReader {
-    /// Reads a block and reports the result to its log, or passes it on as a [`BlockTransfer`].
-    pub(super) fn read(&mut self, log: Arc<FileWalSharedState>, mut job: BlockReadJob) {
-        let located = match log.stopping() {
+    /// Reads a block and reports the result to its log.
+    pub(super) fn read(&mut self, log: &FileWalSharedState, job: &BlockReadJob) {
+        let result = match log.stopping() {
             true => Err(WalError::Closed),
-            false => self.try_read(&log, &job),
+            false => self.try_read(log, job),
         };
-        match located {
-            Ok(Located::Read(block)) => job.report(&log, Ok(block)),
-            Ok(Located::Long(offset)) => {
-                job.may_be_direct = false;
-                let path = segment_path(&log.dir, job.block.segment.id);
-                let transfer = BlockTransfer { job, path, offset };
-                log.send(DiskThreadJob::Transfer(Arc::clone(&log), transfer));
-            }
-            Err(error) => job.report(&log, Err(error)),
-        }
+        log.report(DiskIoCompletion::Read {
+            token: job.token,
+            seq: job.block.seq,
+            segment: job.block.segment.id,
+            result,
+        });
     }
 
     /// Evicts the cached state of the segment at `path`, or of all segments if `path` is a
@@ -152,7 +107,7 @@ impl BlockReader {
         &mut self,
         log: &FileWalSharedState,
         job: &BlockReadJob,
-    ) -> Result<Located, WalError> {
+    ) -> Result<Block, WalError> {
         let path = segment_path(&log.dir, job.block.segment.id);
         log.inject_fault(DiskOperation::Read { seq: job.block.seq })
             .map_err(|e| wal_error("reading", &path, &e))?;
@@ -185,18 +140,18 @@ impl BlockReader {
         let offset = job
             .offset
             .map_or_else(|| table.locate(&file, job.block), Ok);
-        let mut result = offset.and_then(|at| {
-            let len = || read_header(&file, at).map_or(0, |it| it.padded_len());
-            match job.may_be_direct && table.direct.is_first_read(at, len()) {
-                true => Ok(Located::Long(at)),
-                false => read_block(&file, &table.path, at, job.block, read_at).map(Located::Read),
-            }
-        });
+        // Unsynced blocks are written to the page cache, and may still be there.
+        let is_synced = log.options.sync == SyncMode::Always;
+        let read = |file: &File, at, len| match is_synced && table.direct.is_first_read(at, len) {
+            true => read_directly(file, at, len),
+            false => read_at(file, at, len),
+        };
+        let mut result = offset.and_then(|at| read_block(&file, &table.path, at, job.block, read));
         if let Err(damage @ WalError::Corrupt { .. }) = result {
             // Do not keep the damaged file open, because an intact copy may replace it.
             result = table
                 .salvage(&file, job)
-                .and_then(|block| block.map(Located::Read).ok_or(damage));
+                .and_then(|block| block.ok_or(damage));
         } else {
             table.file = Some(file);
         }
@@ -211,13 +166,21 @@ impl BlockReader {
     }
 }
 
-/// Switches a file to direct IO if its file system allows that, and reads whole pages. Copying a
-/// long range out of the page cache would take more CPU time than delivering it.
+/// Reads whole pages like [`read_at`], but with direct IO if the file system allows
+/// it. Copying a long range out of the page cache would take more CPU time than delivering it.
 fn read_directly(file: &File, offset: u64, len: usize) -> io::Result<Bytes> {
-    enable_direct_io(file);
+    if !enable_direct_io(file) {
+        return read_at(file, offset, len);
+    }
     let mut pages = AlignedBuf::new(len);
-    file.read_exact_at(pages.bytes_mut(), offset)?;
-    Ok(Bytes::from_owner(pages))
+    let read = pread(file, pages.bytes_mut(), offset);
+    fcntl_setfl(file, OFlags::empty())?;
+    match read {
+        Ok(read) if read == len => Ok(Bytes::from_owner(pages)),
+        // The file ends inside the range, or the file system needs another alignment.
+        Ok(_) | Err(Errno::INVAL | Errno::INTR) => read_at(file, offset, len),
+        Err(error) => Err(error.into()),
+    }
 }
 
 impl SegmentBlockOffsets {
@@ -291,6 +254,8 @@ impl SegmentBlockOffsets {
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::fcntl_getfl;
+
     use super::*;
 
     #[test]
@@ -308,16 +273,21 @@ mod tests {
     }
 
     #[test]
-    fn a_direct_read_returns_whole_pages_and_fails_at_the_end_of_the_file() {
+    fn a_direct_read_returns_the_bytes_up_to_the_end_and_leaves_the_file_buffered() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let bytes = Vec::from_iter((0..3 * DIRECT_MIN + 100).map(|n| (n % 251) as u8));
         std::fs::write(&path, &bytes).unwrap();
         let file = File::open(&path).unwrap();
-        for offset in [0, PAGE, 2 * DIRECT_MIN] {
-            let read = read_directly(&file, offset as u64, DIRECT_MIN).unwrap();
-            assert!(read == bytes[offset..offset + DIRECT_MIN], "at {offset}");
+        for offset in [0, PAGE, 7, 2 * DIRECT_MIN, 3 * DIRECT_MIN] {
+            for len in [PAGE, DIRECT_MIN, 2 * DIRECT_MIN] {
+                let read = read_directly(&file, offset as u64, len).unwrap();
+                assert!(
+                    read == bytes[offset..bytes.len().min(offset + len)],
+                    "{len} at {offset}"
+                );
+                assert!(!fcntl_getfl(&file).unwrap().contains(OFlags::DIRECT));
+            }
         }
-        assert!(read_directly(&file, 3 * DIRECT_MIN as u64, PAGE).is_err());
     }
 }

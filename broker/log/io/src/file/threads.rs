@@ -17,7 +17,7 @@ use futures_channel::oneshot;
 use super::background::LogTaskDispatcher;
 use super::chores::{HousekeepingPriority, HousekeepingScheduler};
 use super::pool::{BlockingCallQueue, BlockingThreadPool};
-use super::reader::{BlockReadJob, BlockReader, BlockTransfer};
+use super::reader::{BlockReadJob, BlockReader};
 use super::shared::{BlockWriteJob, FileWalSharedState};
 use vela_log::block::AlignedBuf;
 use vela_log::wal::WalError;
@@ -25,8 +25,6 @@ use vela_log::wal::WalError;
 /// Maximum number of log block writes that one core (event loop thread) may have running on the
 /// disk threads.
 const WRITERS: usize = 16;
-/// Maximum number of long blocks that one core reads at once. Log writes queue behind them.
-const TRANSFERS: usize = 3;
 /// Maximum number of concurrent writes to sorted table files per core (event loop thread): one for
 /// the job that builds a table and one for the job that merges tables.
 const APPENDERS: usize = 2;
@@ -36,7 +34,6 @@ const APPENDERS: usize = 2;
 pub(super) enum DiskThreadJob {
     Write(Arc<FileWalSharedState>, BlockWriteJob),
     Read(Arc<FileWalSharedState>, BlockReadJob),
-    Transfer(Arc<FileWalSharedState>, BlockTransfer),
     /// Evicts the block reader's cached state for this segment, or for all segments in this
     /// directory.
     Forget(PathBuf),
@@ -60,8 +57,7 @@ impl DiskThreadJob {
         let reader = || reader.lock().unwrap_or_else(PoisonError::into_inner);
         match self {
             Self::Write(log, job) => log.write(job),
-            Self::Read(log, job) => reader().read(log, job),
-            Self::Transfer(log, transfer) => transfer.run(log),
+            Self::Read(log, job) => reader().read(&log, &job),
             Self::Forget(path) => reader().forget(&path),
             Self::Sync(log) => log.upgrade().iter().for_each(|log| log.sync_on_timer()),
             Self::Append(file, offset, pages, reply) => {
@@ -82,7 +78,6 @@ impl DiskThreadJob {
 pub struct DiskThreads {
     writes: BlockingCallQueue,
     reads: BlockingCallQueue,
-    transfers: BlockingCallQueue,
     syncs: BlockingCallQueue,
     appends: BlockingCallQueue,
     flushes: BlockingCallQueue,
@@ -128,7 +123,6 @@ impl DiskThreads {
         Arc::new(Self {
             writes: writers.lane(WRITERS),
             reads: others.lane(1),
-            transfers: others.lane(TRANSFERS),
             syncs: others.lane(1),
             appends: others.lane(APPENDERS),
             flushes: others.lane(1),
@@ -143,7 +137,6 @@ impl DiskThreads {
         match job {
             DiskThreadJob::Write(..) => &self.writes,
             DiskThreadJob::Read(..) | DiskThreadJob::Forget(_) => &self.reads,
-            DiskThreadJob::Transfer(..) => &self.transfers,
             DiskThreadJob::Sync(_) => &self.syncs,
             DiskThreadJob::Append(..) => &self.appends,
             DiskThreadJob::Flush(..) => &self.flushes,

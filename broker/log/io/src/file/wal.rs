@@ -136,8 +136,6 @@ impl Wal for FileWal {
             token,
             block,
             offset,
-            // Unsynced blocks are written to the page cache, and may still be there.
-            may_be_direct: self.shared.options.sync == SyncMode::Always,
         };
         self.shared
             .send(DiskThreadJob::Read(Arc::clone(&self.shared), job));
