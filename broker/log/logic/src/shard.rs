@@ -496,9 +496,6 @@ impl ShardLog {
             let Some(place) = ledgers.locate(at) else {
                 return self.missed(ledgers, topic, at, hint);
             };
-            if self.ranges.outlines.is_before(place.seq) && hint.leads_to(topic, at, 0) {
-                self.read_blocks_ahead(ledgers, at);
-            }
             let ours = ours && hint.seq == place.seq && hint.offset > place.offset;
             (
                 place.seq,

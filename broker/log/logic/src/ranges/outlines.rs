@@ -109,11 +109,6 @@ impl TopicByteRangeCache {
         usize::try_from(seq.checked_sub(self.first_seq)?).ok()
     }
 
-    /// Returns whether block `seq` is too old to have an outline.
-    pub(crate) fn is_before(&self, seq: u64) -> bool {
-        seq < self.first_seq
-    }
-
     /// Disables reads of individual topics' byte ranges for block `seq`, so that it is always read
     /// whole.
     pub(super) fn give_up(&mut self, seq: u64) {

@@ -26,8 +26,6 @@ pub const READS_MAX: usize = 32;
 /// Maximum number of queued block reads. A topic whose request is rejected is woken when the queue
 /// has space.
 const WANTED_MAX: usize = 4096;
-/// Number of whole blocks that are read ahead of a sequential reader.
-const BLOCKS_AHEAD: usize = 3;
 /// Number of most recently committed blocks that count as new. Reads of new blocks may overtake
 /// reads of older ones.
 pub(super) const NEW_BLOCKS: u64 = 16;
@@ -64,8 +62,6 @@ pub(super) struct BlockReadQueue {
     room: ReadMemoryBudget,
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
-    /// The blocks that are read ahead and that no reader has reached, with their estimated sizes.
-    ahead: Vec<(u64, usize)>,
     bad: FxHashMap<u64, BlockReadFailureKind>,
     /// Whether the block cache may contain blocks salvaged from damage.
     has_salvaged: bool,
@@ -112,18 +108,6 @@ impl BlockReadQueue {
             && !self.bad.contains_key(&seq)
     }
 
-    /// Queues the read of a whole block, unless it is requested. Returns `false` if the queue is full.
-    fn want_block(&mut self, seq: u64, bytes: usize) -> bool {
-        if !self.requested.contains(&seq) && !self.wanted_set.contains(&seq) {
-            if self.wanted.len() >= WANTED_MAX {
-                return false;
-            }
-            self.wanted.push_back((seq, QueuedBlockRead::Block(bytes)));
-            self.wanted_set.insert(seq);
-        }
-        true
-    }
-
     pub(super) fn want_ranges(&mut self, read: BlockRangeReadRequest) {
         let seq = *read.blocks().start();
         self.wanted
@@ -140,12 +124,6 @@ impl BlockReadQueue {
             self.refused.push_back(topic);
         }
     }
-}
-
-/// Estimates the size of a topic's entries in the block of `at`, in bytes.
-fn probable_bytes(ledgers: &TopicLedgerList, at: Position) -> usize {
-    let entries = ledgers.locate(at).map_or(0, |it| it.end - it.first);
-    probable_len(ledgers, at) * entries as usize
 }
 
 impl ShardLog {
@@ -201,8 +179,10 @@ impl ShardLog {
                 return LogEntryReadResult::Gone;
             };
             let read = self.read_in_ranges(ledgers, topic, at, hint);
-            return read
-                .unwrap_or_else(|| self.want(place.seq, probable_bytes(ledgers, at), topic));
+            return read.unwrap_or_else(|| {
+                let bytes = probable_len(ledgers, at) * (place.end - place.first) as usize;
+                self.want(place.seq, bytes, topic)
+            });
         }
         let in_order = hint.leads_to(topic, at, 0);
         let Some(read) = self.cold.read(ledgers, topic, at, in_order) else {
@@ -333,45 +313,6 @@ impl ShardLog {
             .then_some(None)
     }
 
-    /// Requests the blocks that a sequential reader needs after the block of `at`, if they have no
-    /// outline. It only fills an idle disk, and the blocks that no reader has reached yet take at
-    /// most an eighth of the cache.
-    #[cold]
-    pub(super) fn read_blocks_ahead(&mut self, ledgers: &TopicLedgerList, at: Position) {
-        let (loading, cache) = (&mut self.loading, &self.cache);
-        let reached = ledgers.locate(at).map(|it| it.seq);
-        loading.ahead.retain(|(seq, _)| {
-            let is_asked = loading.wanted_set.contains(seq) || loading.requested.contains(seq);
-            Some(*seq) != reached && (is_asked || cache.contains(*seq))
-        });
-        let next_block = |at: &Position| {
-            let last = Position::new(at.ledger, ledgers.locate(*at)?.end - 1);
-            ledgers.next(last)
-        };
-        for at in std::iter::successors(Some(at), next_block).take(1 + BLOCKS_AHEAD) {
-            let Some(seq) = ledgers.locate(at).map(|it| it.seq) else {
-                return;
-            };
-            if cache.contains(seq) || loading.ahead.iter().any(|it| it.0 == seq) {
-                continue;
-            }
-            let bytes = probable_bytes(ledgers, at);
-            let charged = bytes.max(self.config.block_bytes);
-            let unreached: usize = loading.ahead.iter().map(|it| it.1).sum();
-            if loading.wanted.len() + loading.requested.len() > BLOCKS_AHEAD
-                || loading.ahead.len() >= READS_MAX
-                || unreached + charged > self.config.cache_bytes / 8
-                || !self.ranges.outlines.is_before(seq)
-                || loading.bad.contains_key(&seq)
-            {
-                return;
-            }
-            if loading.want_block(seq, bytes) && Some(seq) != reached {
-                loading.ahead.push((seq, charged));
-            }
-        }
-    }
-
     #[cold]
     fn want(&mut self, seq: u64, bytes: usize, topic: TopicId) -> LogEntryReadResult {
         let loading = &mut self.loading;
@@ -381,9 +322,15 @@ impl ShardLog {
             None if seq > self.committed => return LogEntryReadResult::Miss,
             None => {}
         }
-        if !loading.want_block(seq, bytes) {
-            loading.refuse(topic);
-            return LogEntryReadResult::Miss;
+        if !loading.requested.contains(&seq) && !loading.wanted_set.contains(&seq) {
+            if loading.wanted.len() >= WANTED_MAX {
+                loading.refuse(topic);
+                return LogEntryReadResult::Miss;
+            }
+            loading
+                .wanted
+                .push_back((seq, QueuedBlockRead::Block(bytes)));
+            loading.wanted_set.insert(seq);
         }
         loading.waiting.insert((seq, topic));
         LogEntryReadResult::Miss
