@@ -25,7 +25,8 @@ const ASSETS: &[(&str, &str, &str)] = assets! {
     "text/css; charset=utf-8": "style.css";
     "image/svg+xml": "icon.svg";
     "text/javascript; charset=utf-8":
-        "actions.js", "api.js", "avro.js", "backlog.js", "bytes.js", "cluster.js", "dialog.js", "disk.js", "dom.js",
+        "actions.js", "api.js", "avro.js", "backlog.js", "bytes.js", "cluster.js", "counts.js", "dialog.js", "diff.js",
+        "disk.js", "dom.js",
         "events.js", "format.js", "health.js", "main.js", "messages.js", "namespaces.js", "overview.js", "payload.js",
         "permissions.js", "policies.js", "protobuf.js", "publish.js", "replay.js", "save.js", "scalable.js",
         "scheduled.js", "schemas.js", "search.js", "segments.js", "session.js", "subscriptions.js", "tenants.js",
