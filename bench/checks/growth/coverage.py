@@ -89,7 +89,7 @@ KEEP_NOTHING = {
             namespaces/{tenant} NAMESPACE {domain}/{tenant}/{namespace} {domain}/{tenant}/{namespace}/partitioned"""),
         *under("GET brokers/", """
             health ready configuration configuration/values configuration/runtime {cluster} {cluster}/{broker}/ownedNamespaces
-            internal-configuration backlog-quota-check leaderBroker version shards storage-format why access"""),
+            internal-configuration backlog-quota-check leaderBroker version shards storage-format why why/own access"""),
         *under("GET broker-stats/", "topics overview metrics load-report"),
         *under("GET clusters/{cluster}/", """
             migrate peers failureDomains failureDomains/{domain} namespaceIsolationPolicies namespaceIsolationPolicies/{policy}

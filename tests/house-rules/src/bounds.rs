@@ -169,12 +169,13 @@ const GIVES_UP: [&str; 5] = [
 ];
 /// The limits that drop something when reached, but give up no guarantee and so need no lapse
 /// counter.
-const NO_LAPSE: [&str; 12] = [
+const NO_LAPSE: [&str; 13] = [
     // These limits only affect caches and reports.
     "security/authentication/basic.rs REMEMBERED",
     "object-store/cache/ahead.rs STREAMS_MAX",
     "net/resolver.rs NAMES_MAX",
-    "engine/access/authorization/refusals.rs REFUSALS_MAX",
+    "engine/access/refusals.rs REFUSALS_MAX",
+    "engine/session/refusals.rs UNANSWERED_MAX",
     "engine/commit/recent_discards.rs DISCARDS_MAX",
     "http/diagnosis/events.rs EVENTS",
     "http/page/messages/scan.rs READ_AHEAD",
