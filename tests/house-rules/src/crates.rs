@@ -15,7 +15,7 @@ const LAYERS: &[&[&str]] = &[
         "topic-pattern",
     ],
     &["backup", "schema"],
-    &["engine", "cluster"],
+    &["engine", "cluster", "payload"],
     &["driver", "replication", "control", "test-support"],
     // The crates from here on use sockets, data files or threads.
     &["system", "net", "client"],

@@ -81,12 +81,7 @@ pub(super) fn split(schema: &Schema) -> Result<(Schema, Schema), SchemaError> {
 }
 
 fn component(schema: &Schema, role: &str, data: Bytes) -> Result<Schema, SchemaError> {
-    let property = |name: &str| {
-        let name = format!("{role}.schema.{name}");
-        let mut all = schema.properties.iter();
-        all.find(|(key, _)| *key == name)
-            .map(|(_, value)| value.as_str())
-    };
+    let property = |name: &str| schema.property(&format!("{role}.schema.{name}"));
     // A key or value schema without a type means plain bytes.
     let kind = match property("type") {
         None => SchemaType::None,

@@ -252,6 +252,29 @@ impl Schema {
         }
     }
 
+    /// Returns the value of a property.
+    pub fn property(&self, name: &str) -> Option<&str> {
+        let found = self.properties.iter().find(|(key, _)| key == name);
+        found.map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the two halves of a `KEY_VALUE` schema.
+    ///
+    /// # Errors
+    /// [`SchemaError::Invalid`] if the definition is cut off, or a half has an unknown type.
+    pub fn key_and_value(&self) -> Result<(Schema, Schema), SchemaError> {
+        key_value::split(self)
+    }
+
+    /// Returns the encoded `FileDescriptorSet` of a `PROTOBUF_NATIVE` schema, and the full name of
+    /// its root message.
+    ///
+    /// # Errors
+    /// A text for the user that says what is missing or wrong.
+    pub fn protobuf_descriptors(&self) -> Result<(Vec<u8>, String), String> {
+        native::Definition::parse(&self.data).map(|it| (it.set, it.message))
+    }
+
     /// Returns the schema's approximate size in memory, in bytes, including a fixed overhead per
     /// property.
     pub fn size(&self) -> usize {

@@ -40,26 +40,42 @@ struct ProtobufMessageType {
     nested_type: Vec<ProtobufMessageType>,
 }
 
+/// The parts of a definition.
+pub(super) struct Definition {
+    /// An encoded `FileDescriptorSet`.
+    pub(super) set: Vec<u8>,
+    /// The full name of the root message.
+    pub(super) message: String,
+    file_name: String,
+}
+
+impl Definition {
+    pub(super) fn parse(data: &[u8]) -> Result<Self, String> {
+        let document: Value = serde_json::from_slice(data).map_err(|e| format!("no JSON: {e}"))?;
+        let text = |name: &str| {
+            document
+                .get(name)
+                .and_then(Value::as_str)
+                .ok_or_else(|| format!("it has no {name}"))
+        };
+        Ok(Self {
+            message: text("rootMessageTypeName")?.into(),
+            file_name: text("rootFileDescriptorName")?.into(),
+            set: BASE64
+                .decode(text("fileDescriptorSet")?.trim_end_matches('='))
+                .map_err(|e| format!("its fileDescriptorSet is not in base64: {e}"))?,
+        })
+    }
+}
+
 /// The full name of the root message: `package.Outer.Inner`.
 ///
 /// # Errors
 /// A text for the user that says what is missing or wrong.
 pub(super) fn root(data: &[u8]) -> Result<String, String> {
-    let document: Value = serde_json::from_slice(data).map_err(|e| format!("no JSON: {e}"))?;
-    let text = |name: &str| {
-        document
-            .get(name)
-            .and_then(Value::as_str)
-            .ok_or_else(|| format!("it has no {name}"))
-    };
-    let (message, file_name) = (
-        text("rootMessageTypeName")?,
-        text("rootFileDescriptorName")?,
-    );
-    let set = BASE64
-        .decode(text("fileDescriptorSet")?.trim_end_matches('='))
-        .map_err(|e| format!("its fileDescriptorSet is not in base64: {e}"))?;
-    let set = ProtobufFileSet::decode(set.as_slice())
+    let definition = Definition::parse(data)?;
+    let (message, file_name) = (definition.message.as_str(), definition.file_name.as_str());
+    let set = ProtobufFileSet::decode(definition.set.as_slice())
         .map_err(|e| format!("its fileDescriptorSet is not a valid FileDescriptorSet: {e}"))?;
     let named = |name: &str| set.file.iter().find(|file| file.name() == name);
     let file =

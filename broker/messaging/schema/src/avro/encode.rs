@@ -45,7 +45,7 @@ impl ParsedAvroSchema {
             }
             (AvroTypeKind::Union(branches), _) => self.encode_union(branches, value, out)?,
             _ => simple(kind, value, out).ok_or_else(|| {
-                AvroError(format!("expected a value of the type {}", label(kind)))
+                AvroError(format!("expected a value of the type {}", kind.label()))
             })?,
         }
         Ok(())
@@ -66,7 +66,7 @@ impl ParsedAvroSchema {
                 .map(|(name, inner)| (name.as_str(), inner)),
             _ => None,
         };
-        let labels = || branches.iter().map(|branch| label(self.kind(*branch)));
+        let labels = || branches.iter().map(|branch| self.kind(*branch).label());
         let found = named.and_then(|(name, inner)| {
             let index = labels().position(|label| label == name)?;
             Some((index, *branches.get(index)?, inner))
@@ -83,13 +83,11 @@ impl ParsedAvroSchema {
     }
 }
 
-/// The name of a type as a branch of a union.
-pub(super) fn label(kind: &AvroTypeKind) -> &str {
-    match kind {
-        AvroTypeKind::Record { name, .. }
-        | AvroTypeKind::Enum { name, .. }
-        | AvroTypeKind::Fixed { name, .. } => name,
-        _ => kind.name(),
+/// A floating-point number. JSON has no notation for those that are not finite, so they are strings.
+fn real(value: &Value) -> Option<f64> {
+    match value.as_str() {
+        Some(text @ ("NaN" | "Infinity" | "-Infinity")) => text.parse().ok(),
+        _ => value.as_f64(),
     }
 }
 
@@ -100,8 +98,8 @@ fn simple(kind: &AvroTypeKind, value: &Value, out: &mut Vec<u8>) -> Option<()> {
         AvroTypeKind::Boolean => out.push(value.as_bool()?.into()),
         AvroTypeKind::Int => long(i32::try_from(value.as_i64()?).ok()?.into(), out),
         AvroTypeKind::Long => long(value.as_i64()?, out),
-        AvroTypeKind::Float => out.extend((value.as_f64()? as f32).to_le_bytes()),
-        AvroTypeKind::Double => out.extend(value.as_f64()?.to_le_bytes()),
+        AvroTypeKind::Float => out.extend((real(value)? as f32).to_le_bytes()),
+        AvroTypeKind::Double => out.extend(real(value)?.to_le_bytes()),
         AvroTypeKind::String => sized(value.as_str()?.as_bytes(), out),
         AvroTypeKind::Bytes => sized(&latin1(value)?, out),
         AvroTypeKind::Fixed { size, .. } => {

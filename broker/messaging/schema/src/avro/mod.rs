@@ -46,8 +46,10 @@ struct AvroTypeNode {
     properties: Map<String, Value>,
 }
 
+/// A type of a schema. It refers to other types by their numbers.
 #[derive(Debug, Clone, Eq, PartialEq)]
-enum AvroTypeKind {
+#[allow(missing_docs)] // The names of the specification.
+pub enum AvroTypeKind {
     Null,
     Boolean,
     Int,
@@ -76,12 +78,16 @@ enum AvroTypeKind {
     },
 }
 
+/// A field of a record.
 #[derive(Debug, Clone, Eq, PartialEq)]
-struct AvroField {
-    name: String,
+pub struct AvroField {
+    /// The field's name.
+    pub name: String,
     aliases: Vec<String>,
-    schema: usize,
-    default: Option<Value>,
+    /// The number of the field's type.
+    pub schema: usize,
+    /// The value for a reader whose writer lacks the field.
+    pub default: Option<Value>,
     order: String,
     properties: Map<String, Value>,
 }
@@ -109,7 +115,18 @@ impl ParsedAvroSchema {
         matches!(self.kind(self.root), AvroTypeKind::Union(_))
     }
 
-    fn kind(&self, node: usize) -> &AvroTypeKind {
+    /// Returns the number of the outermost type.
+    pub fn root(&self) -> usize {
+        self.root
+    }
+
+    /// Returns an attribute of a type that has no meaning in Avro's encoding, such as `logicalType`.
+    pub fn property(&self, node: usize, name: &str) -> Option<&Value> {
+        self.nodes.get(node)?.properties.get(name)
+    }
+
+    /// Returns the type with this number.
+    pub fn kind(&self, node: usize) -> &AvroTypeKind {
         // The type indexes come from the parser, and are in range.
         self.nodes
             .get(node)
@@ -251,6 +268,11 @@ impl AvroTypeKind {
             AvroTypeKind::Enum { .. } => "enum",
             AvroTypeKind::Fixed { .. } => "fixed",
         }
+    }
+
+    /// The name of the type as a branch of a union.
+    pub fn label(&self) -> &str {
+        self.full_name().unwrap_or(self.name())
     }
 
     /// The name of a record, an enum or a fixed, with its namespace.

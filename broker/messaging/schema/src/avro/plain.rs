@@ -2,7 +2,6 @@
 
 use serde_json::{Map, Value, json};
 
-use super::encode::label;
 use super::{AvroError, AvroTypeKind, ParsedAvroSchema};
 
 /// Maximum estimated memory of a decoded value, in bytes. A limit is needed because a few input
@@ -34,7 +33,7 @@ impl ParsedAvroSchema {
                 let branch = branches
                     .iter()
                     .find(|it| *self.kind(**it) != AvroTypeKind::Null);
-                let named = branch.map(|it| (label(self.kind(*it)), self.labelled(*it, value)));
+                let named = branch.map(|it| (self.kind(*it).label(), self.labelled(*it, value)));
                 named.into_iter().collect()
             }
             (AvroTypeKind::Array(inner), Value::Array(items)) => {

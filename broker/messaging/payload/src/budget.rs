@@ -1,0 +1,111 @@
+//! Bounds the memory and the work of decoding. The size of the input is no bound: in Avro, a few
+//! bytes can stand for any number of nulls.
+
+use std::io;
+
+use serde::Serialize;
+
+use crate::ReserveMemory;
+
+/// Maximum memory for decoding one message, in bytes. A message that needs more is shown as it is
+/// stored.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Within that maximum, a message may take this many bytes for each of its own, plus the next
+/// constant.
+const EXPANSION_MAX: usize = 512;
+const SMALL_MESSAGE_BYTES: usize = 256 << 10;
+/// Maximum memory of a parsed schema, in bytes. Messages of a larger one are shown as they are
+/// stored.
+const SCHEMA_BYTES_MAX: usize = 64 << 20;
+/// Maximum nesting of a value. A deeper message is shown as it is stored.
+pub(crate) const DEPTH_MAX: usize = 100;
+
+pub(crate) const TOO_SHORT: &str = "it ends too early";
+pub(crate) const TOO_DEEP: &str = "its values are nested too deeply";
+
+pub(crate) struct DecodeBudget<'a> {
+    spent: usize,
+    limit: usize,
+    reserved: usize,
+    reserve: ReserveMemory<'a>,
+}
+
+impl<'a> DecodeBudget<'a> {
+    pub(crate) fn for_message(size: usize, reserve: ReserveMemory<'a>) -> Self {
+        let limit = SMALL_MESSAGE_BYTES + size.saturating_mul(EXPANSION_MAX);
+        Self::new(limit.min(MESSAGE_BYTES_MAX), reserve)
+    }
+
+    pub(crate) fn for_schema(reserve: ReserveMemory<'a>) -> Self {
+        Self::new(SCHEMA_BYTES_MAX, reserve)
+    }
+
+    fn new(limit: usize, reserve: ReserveMemory<'a>) -> Self {
+        Self {
+            spent: 0,
+            limit,
+            reserved: 0,
+            reserve,
+        }
+    }
+
+    pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), String> {
+        self.spent = self.spent.saturating_add(bytes);
+        if self.spent > self.limit {
+            return Err("it has too many values".into());
+        }
+        if self.spent > self.reserved {
+            self.reserved = self.spent + self.spent / 4 + 1024;
+            if !(self.reserve)(self.reserved) {
+                return Err("there is not enough memory for it now".into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Text whose growth is charged to a budget.
+pub(crate) struct ChargedText<'a, 'b> {
+    text: Vec<u8>,
+    pub(crate) budget: &'a mut DecodeBudget<'b>,
+}
+
+impl<'a, 'b> ChargedText<'a, 'b> {
+    pub(crate) fn new(budget: &'a mut DecodeBudget<'b>) -> Self {
+        let text = Vec::new();
+        Self { text, budget }
+    }
+
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), String> {
+        // A vector's capacity is up to twice its length.
+        self.budget.spend(2 * bytes.len())?;
+        self.text.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    pub(crate) fn push_json(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), String> {
+        serde_json::to_writer(self, value).map_err(|error| error.to_string())
+    }
+
+    /// Adds bytes as a JSON string of hexadecimal digits.
+    pub(crate) fn push_hex(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.push(b"\"0x")?;
+        (bytes.chunks(4096)).try_for_each(|part| self.push(hex::encode(part).as_bytes()))?;
+        self.push(b"\"")
+    }
+
+    pub(crate) fn finish(self) -> Result<String, String> {
+        String::from_utf8(self.text).map_err(|error| error.to_string())
+    }
+}
+
+impl io::Write for ChargedText<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.push(bytes).map_err(io::Error::other)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! Protobuf messages in their standard JSON mapping, with the field names of the `.proto` file and
+//! with 64-bit integers as numbers.
+
+mod descriptors;
+mod wire;
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, SerializeOptions};
+use vela_schema::{Schema, SchemaType};
+
+use self::descriptors::NestedField;
+use crate::budget::{ChargedText, DEPTH_MAX, DecodeBudget};
+use crate::fields::{Field, FieldList, path_of};
+
+const OPTIONS: SerializeOptions = SerializeOptions::new()
+    .use_proto_field_name(true)
+    .stringify_64_bit_integers(false);
+
+pub(crate) struct ProtobufSchema {
+    root: MessageDescriptor,
+    /// The fields of a `PROTOBUF` schema that hold messages, by number. Such a schema has field
+    /// numbers only for the outermost message, so `root` lacks these fields.
+    nested: BTreeMap<u32, NestedField>,
+    /// The Avro definition of a `PROTOBUF` schema, which names the nested fields too.
+    outline: Option<vela_schema::avro::ParsedAvroSchema>,
+}
+
+impl ProtobufSchema {
+    pub(crate) fn parse(schema: &Schema, budget: &mut DecodeBudget<'_>) -> Result<Self, String> {
+        if schema.kind == SchemaType::ProtobufNative {
+            return Ok(Self {
+                root: descriptors::of_native(schema, budget)?,
+                nested: BTreeMap::new(),
+                outline: None,
+            });
+        }
+        let (root, nested) = descriptors::of_parsing_info(schema, budget)?;
+        let outline = vela_schema::avro::ParsedAvroSchema::parse(&schema.data).ok();
+        Ok(Self {
+            root,
+            nested,
+            outline,
+        })
+    }
+
+    pub(crate) fn decode(
+        &self,
+        bytes: &[u8],
+        budget: &mut DecodeBudget<'_>,
+        problem: &mut Option<String>,
+    ) -> Result<String, String> {
+        if wire::charge(&self.root, bytes, 0, budget)? {
+            *problem = Some("nested fields that the schema lacks are not shown".into());
+        }
+        let message = DynamicMessage::decode(self.root.clone(), bytes);
+        let message = message.map_err(|error| error.to_string())?;
+        let mut out = ChargedText::new(budget);
+        let written =
+            message.serialize_with_options(&mut serde_json::Serializer::new(&mut out), &OPTIONS);
+        written.map_err(|error| error.to_string())?;
+        let mut text = out.finish()?;
+        if message.unknown_fields().next().is_some() && text.ends_with('}') {
+            let is_unknown = |number| self.root.get_field(number).is_none();
+            let mut out = ChargedText::new(budget);
+            wire::write_by_number(bytes, &is_unknown, &self.nested, 0, &mut out)?;
+            text.pop();
+            text.push_str(if text == "{" { "" } else { "," });
+            text.push_str(out.finish()?.get(1..).unwrap_or_default());
+        }
+        Ok(text)
+    }
+
+    pub(crate) fn encode(&self, text: &str) -> Result<Vec<u8>, String> {
+        let mut reader = serde_json::Deserializer::from_str(text);
+        let message = DynamicMessage::deserialize(self.root.clone(), &mut reader);
+        let message = message.and_then(|message| reader.end().map(|()| message));
+        let hint = match self.outline {
+            Some(_) if !self.nested.is_empty() || self.root.fields().len() == 0 => {
+                "; this PROTOBUF schema lacks the numbers of some fields, unlike a PROTOBUF_NATIVE schema"
+            }
+            _ => "",
+        };
+        let message = message.map_err(|error| format!("{:.200}{hint}", error.to_string()))?;
+        Ok(message.encode_to_vec())
+    }
+
+    pub(crate) fn sample(&self) -> Option<String> {
+        let (options, mut text) = (OPTIONS.skip_default_fields(false), Vec::new());
+        let empty = DynamicMessage::new(self.root.clone());
+        (empty.serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options))
+            .ok()?;
+        String::from_utf8(text).ok()
+    }
+
+    pub(crate) fn list_fields(&self, path: &str, list: &mut FieldList) -> Option<()> {
+        match &self.outline {
+            Some(outline) => crate::avro::list_fields(outline, path, list),
+            None => list_within(&self.root, path, &mut Vec::new(), list),
+        }
+    }
+}
+
+/// Lists the fields of a message. `within` has the messages around it, so that a recursive type is
+/// listed once.
+fn list_within(
+    message: &MessageDescriptor,
+    path: &str,
+    within: &mut Vec<MessageDescriptor>,
+    list: &mut FieldList,
+) -> Option<()> {
+    let is_well_known = !within.is_empty() && message.package_name() == "google.protobuf";
+    if within.contains(message) || is_well_known {
+        return Some(());
+    }
+    within.push((within.len() < DEPTH_MAX).then(|| message.clone())?);
+    for field in message.fields() {
+        let (path, (words, kind)) = (path_of(path, field.name()), type_of(&field));
+        let mut details = vec![format!("number {}", field.number())];
+        if let Kind::Enum(symbols) = &kind {
+            let symbols = symbols
+                .values()
+                .map(|it| format!("{}={}", it.name(), it.number()));
+            details.push(format!("symbols {}", Vec::from_iter(symbols).join(" ")));
+        }
+        list.add(Field {
+            details,
+            ..Field::new(path.clone(), words)
+        })?;
+        if let Kind::Message(inner) = &kind {
+            list_within(inner, &path, within, list)?;
+        }
+    }
+    within.pop().map(drop)
+}
+
+/// Returns a field's type in words, and the type of its values.
+fn type_of(field: &FieldDescriptor) -> (String, Kind) {
+    let name = |kind: &Kind| match kind {
+        Kind::Message(it) => descriptors::original_name(it.full_name()),
+        Kind::Enum(it) => descriptors::original_name(it.full_name()),
+        scalar => format!("{scalar:?}"),
+    };
+    match field.kind() {
+        Kind::Message(entry) if field.is_map() => {
+            let (key, value) = (entry.map_entry_key_field(), entry.map_entry_value_field());
+            let words = format!("map<{}, {}>", name(&key.kind()), name(&value.kind()));
+            (words, value.kind())
+        }
+        kind if field.is_list() => (format!("repeated {}", name(&kind)), kind),
+        kind => (name(&kind), kind),
+    }
+}
