@@ -94,6 +94,21 @@ impl<'a> BatchReader<'a> {
         })
     }
 
+    /// Moves past the next message, and reads only its size. Returns `None` at the end.
+    pub fn skip_message(&mut self) -> Option<Result<(), BatchError>> {
+        let skipped = self.next_with(|metadata| {
+            let size = BatchedMessageFields::read(metadata).and_then(|it| it.size.try_into().ok());
+            let Some(payload_size) = size else {
+                return decode_single(&abridge(&tables::SINGLE_MESSAGE_METADATA, metadata, 1024)?);
+            };
+            Ok(SingleMessageMetadata {
+                payload_size,
+                ..SingleMessageMetadata::default()
+            })
+        });
+        Some(skipped?.map(drop))
+    }
+
     fn next_with(
         &mut self,
         decode: impl FnOnce(&[u8]) -> Result<SingleMessageMetadata, Malformed>,

@@ -237,6 +237,11 @@ impl HttpMemoryPool {
 }
 
 impl HttpMemoryReservation {
+    /// Returns a function that [grows](Self::grow_to) the reservation, and says whether it could.
+    pub(super) fn reserver(&mut self) -> impl FnMut(usize) -> bool {
+        |bytes| self.grow_to(bytes as u64).is_ok()
+    }
+
     /// Grows the reservation only if both the memory pool and the broker's memory account have
     /// capacity now.
     pub(super) fn try_grow_to(&mut self, bytes: u64) -> bool {

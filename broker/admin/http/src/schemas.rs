@@ -2,6 +2,8 @@
 //! threads also modify them. Writes are conditional, so that producers and admin requests that add
 //! the same new schema get the same version.
 
+mod describe;
+
 use crate::body::{self, RequestBody};
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
@@ -39,6 +41,8 @@ pub(super) fn routes() -> AuthorizedRoutes {
         .route("/schema/{version}", get(ReadSchema, version))
         .route("/schemas", get(ReadSchema, all))
         .route("/metadata", get(ReadSchema, metadata))
+        .route("/fields", get(ReadSchema, describe::fields))
+        .route("/differences", get(ReadSchema, describe::differences))
         .route(
             "/compatibility",
             post(ManageSchemas, compatibility).read_only(),
@@ -148,9 +152,18 @@ async fn version(api: ApiState, Path(path): PathParams) -> ApiResult {
     let Ok(number) = text.parse::<u64>() else {
         return Ok(response::internal(&format!("For input string: \"{text}\"")));
     };
-    let found = load(&api.store, &path).await?;
+    let stored = stored_version(&api, &path, number).await?;
+    Ok(response::value(&shown(&stored)?))
+}
+
+async fn stored_version(
+    api: &ApiState,
+    path: &HashMap<String, String>,
+    number: u64,
+) -> Result<StoredSchema, ApiError> {
+    let found = load(&api.store, path).await?;
     let stored = read_version(&api.store, &found.record, number).await?;
-    Ok(response::value(&shown(&stored.ok_or_else(not_found)?)?))
+    stored.ok_or_else(not_found)
 }
 
 async fn all(api: ApiState, Path(path): PathParams) -> ApiResult {

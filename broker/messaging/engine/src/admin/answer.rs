@@ -526,9 +526,19 @@ pub struct CursorStats {
     pub ranges: Vec<(Position, Position)>,
     /// Total number of individually acknowledged ranges, including those not listed in `ranges`.
     pub ranges_total: u64,
+    /// The first partly acknowledged batches, each with a bit for every unacknowledged message. They
+    /// take at most [`CursorStats::PARTIAL_WORDS_MAX`] words.
+    #[serde(default)]
+    pub partials: Vec<(Position, Vec<i64>)>,
+    /// Total number of partly acknowledged batches, including those not listed in `partials`.
+    #[serde(default)]
+    pub partials_total: u64,
 }
 
 impl CursorStats {
     /// Maximum number of acknowledged ranges listed in the statistics. A cursor may have millions.
     pub const RANGES_MAX: usize = 1000;
+    /// Maximum size of the partly acknowledged batches listed in the statistics, in words of 64 bits.
+    /// Each batch takes five besides its bits. The others are only counted.
+    pub const PARTIAL_WORDS_MAX: usize = 4096;
 }

@@ -104,7 +104,9 @@ async fn produce(
     let link = (kept.take(&caller)).map_or_else(|| gateway.link(&caller, "REST"), Ok);
     let link = link.map_err(|error| refusal(&error))?;
     let schema = schema_of(&link.client, &target.name, &request).await?;
-    let encoder = RestPayloadEncoder::of(&schema).map_err(|text| failed(&text))?;
+    let mut lease = api.answers.empty(caller.owner);
+    let encoder = RestPayloadEncoder::of(&schema, request.notation, &mut lease);
+    let encoder = encoder.map_err(|text| failed(&text))?;
     let destinations = open(
         &link.client,
         topics,

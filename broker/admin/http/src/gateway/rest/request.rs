@@ -11,6 +11,7 @@ use crate::wall_ms;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use vela_client::Outgoing;
+use vela_payload::Notation;
 
 /// Maximum number of messages per request. Larger requests are rejected with 413.
 const MESSAGES_MAX: usize = 10_000;
@@ -21,6 +22,8 @@ pub(super) struct RestProduceRequest {
     /// A Vela extension for the web UI: the producer declares no schema, so no schema is registered
     /// for the topic.
     pub(super) schemaless: bool,
+    /// Another extension for the web UI: with `asShown`, payloads are written as it shows them.
+    pub(super) notation: Notation,
     pub(super) key_schema: Option<String>,
     pub(super) value_schema: Option<String>,
     pub(super) messages: Vec<RestProduceMessage>,
@@ -58,6 +61,10 @@ impl RestProduceRequest {
         }
         let version = fields.integer("schemaVersion").map_err(malformed)?;
         let schemaless = fields.flag("schemaless").map_err(malformed)?;
+        let notation = match fields.flag("asShown").map_err(malformed)? {
+            true => Notation::Shown,
+            false => Notation::Rest,
+        };
         let mut text = |name| {
             Ok::<_, ApiError>(
                 fields
@@ -69,6 +76,7 @@ impl RestProduceRequest {
         Ok(Self {
             producer_name: text("producerName")?,
             schemaless,
+            notation,
             key_schema: text("keySchema")?,
             value_schema: text("valueSchema")?,
             schema_version: version.and_then(|version| u64::try_from(version).ok()),
@@ -109,9 +117,10 @@ impl RestProduceMessage {
         encoder: &RestPayloadEncoder,
     ) -> Result<Outgoing<Bytes>, String> {
         let encoded = encoder.encode(&mut self.envelope.key, &self.payload)?;
-        let mut message = self
-            .envelope
-            .wrap(encoded.payload, self.event_time.unwrap_or_else(wall_ms));
+        let mut message = self.envelope.wrap(
+            encoded.payload.into(),
+            self.event_time.unwrap_or_else(wall_ms),
+        );
         if let Some(key) = encoded.key {
             message = message.key_bytes(key);
         }

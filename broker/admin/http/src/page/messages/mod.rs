@@ -3,40 +3,39 @@
 //!
 //! A topic's partitions are merged by time. Each request runs for a bounded time and returns the
 //! position at which the next request continues, so the broker keeps no state between requests.
-//! Payloads are returned as published. The browser applies the schema, where a malformed payload
-//! can do no harm.
+//! A message comes with its payload, and with its value as its schema decodes it.
 //!
 //! A response also includes the `end` position of each partition. The web UI tails a topic by
 //! searching from there.
 
+mod chunks;
 mod entry;
+mod message;
 mod query;
 mod scan;
-mod text;
+mod schemas;
 
-use self::entry::DecodedEntry;
+use self::entry::StoredEntry;
 use self::query::{MessageSearchQuery, SearchResumePosition};
-use self::scan::{EntrySearchResult, PartitionSearchState};
+use self::scan::{PartitionSearchState, SLICE};
+use self::schemas::SchemaCache;
 use crate::body::RequestBody;
+use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
 use crate::target::TopicPathParams;
 use crate::{ApiResult, ApiState};
 use axum::http::header;
 use axum::response::IntoResponse;
 use serde_json::{Value, json};
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
+use vela_log::Position;
 
 /// Maximum number of concurrent message searches. Further requests wait, and get 503 on timeout.
 pub(crate) const SEARCHES: usize = 2;
 /// Maximum number of partitions that are searched together. A topic with more must be searched one
 /// partition at a time.
 const PARTITIONS_MAX: usize = 1024;
-/// Maximum number of messages per response. The next request returns the rest.
-const MESSAGES: usize = 50;
-/// Maximum number of messages per response when the web UI reads in bulk, to tail a topic or to
-/// search decoded values.
-const BULK_MESSAGES: usize = 1000;
 /// No further message is added to a response once it has reached this many bytes.
 const RESPONSE_BYTES: usize = 1 << 20;
 /// After this many milliseconds, a request stops reading entries and returns the messages found so
@@ -62,7 +61,15 @@ pub(super) async fn search(api: ApiState, target: TopicPathParams, body: Request
     })?;
     let mut scans = scan::open(&api, &target, &names, &query).await?;
     let entries: u64 = scans.iter().map(PartitionSearchState::entries_left).sum();
-    let messages = merge(&mut scans, &query).await?;
+    let mut page = MessageSearchPage {
+        query: &query,
+        schemas: SchemaCache::open(&api, &target.name).await?,
+        messages: Vec::new(),
+        bytes: 0,
+        lease: api.answers.empty(api.owner()),
+        deadline: Instant::now(),
+    };
+    page.fill(&mut scans).await?;
     let places: Vec<Value> = scans
         .iter()
         .map(|scan| SearchResumePosition::json(scan.place()))
@@ -76,112 +83,112 @@ pub(super) async fn search(api: ApiState, target: TopicPathParams, body: Request
     let body = json!({
         "entriesSearched": entries.saturating_sub(left),
         "entriesLeft": left,
+        "entriesLater": scans.iter().map(|it| it.entries_later).sum::<u64>(),
         "next": (left > 0).then_some(places),
         "end": ends,
         "mayBeAcknowledged": scans.iter().any(PartitionSearchState::misses_acks),
     });
     let mut body = body.to_string();
     body.pop();
-    let body = format!("{body},\"messages\":[{}]}}", messages.join(","));
+    let body = format!("{body},\"messages\":[{}]}}", page.messages.join(","));
     Ok(([(header::CONTENT_TYPE, response::JSON)], body).into_response())
 }
 
-/// Merges the entries of the partition scans by time, until the response is full or the time limit
-/// is reached.
-async fn merge(
-    scans: &mut [PartitionSearchState<'_>],
-    query: &MessageSearchQuery,
-) -> Result<Vec<String>, ApiError> {
-    let rank = |candidate: &EntrySearchResult| match query.oldest_first {
-        true => u64::MAX - candidate.time_ms,
-        false => candidate.time_ms,
-    };
-    let mut heads = BinaryHeap::new();
-    for (index, scan) in scans.iter_mut().enumerate() {
-        heads.extend(scan.peek().await?.map(|head| (rank(&head), index)));
-    }
-    // Start the time limit only now, so that every request makes progress beyond the previous
-    // request.
-    let deadline = Instant::now() + Duration::from_millis(SEARCH_MS);
-    let mut page = MessageSearchPage {
-        most: if query.bulk { BULK_MESSAGES } else { MESSAGES },
-        ..MessageSearchPage::default()
-    };
-    while let Some((_, index)) = heads.pop()
-        && let Some(scan) = scans.get_mut(index)
-        && let Some(head) = scan.peek().await?
-    {
-        if head.matches && !page.take(scan, head, query).await? {
-            break;
-        }
-        scan.advance();
-        if page.is_full() || Instant::now() >= deadline {
-            break;
-        }
-        heads.extend(scan.peek().await?.map(|head| (rank(&head), index)));
-    }
-    Ok(page.messages)
-}
-
 /// The messages collected for one response.
-#[derive(Default)]
-struct MessageSearchPage {
+struct MessageSearchPage<'a> {
+    query: &'a MessageSearchQuery,
+    schemas: SchemaCache<'a>,
     /// The messages, each serialized as JSON.
     messages: Vec<String>,
-    most: usize,
     bytes: usize,
+    lease: HttpMemoryReservation,
+    deadline: Instant,
 }
 
-impl MessageSearchPage {
-    fn is_full(&self) -> bool {
-        self.messages.len() >= self.most || self.bytes >= RESPONSE_BYTES
-    }
-
-    /// Adds an entry's matching messages to the response. Returns false if some messages are left
-    /// for the next request.
-    async fn take(
-        &mut self,
-        scan: &mut PartitionSearchState<'_>,
-        head: EntrySearchResult,
-        query: &MessageSearchQuery,
-    ) -> Result<bool, ApiError> {
-        // Retention may have removed the entry since it was examined.
-        let Some(stored) = scan.read(head.position).await? else {
-            return Ok(true);
+impl MessageSearchPage<'_> {
+    /// Merges the entries of the partition scans by time, until the response is complete.
+    async fn fill(&mut self, scans: &mut [PartitionSearchState<'_>]) -> Result<(), ApiError> {
+        let oldest_first = self.query.oldest_first;
+        let rank = |time_ms| {
+            if oldest_first {
+                u64::MAX - time_ms
+            } else {
+                time_ms
+            }
         };
-        let mut lease = scan.lease();
-        let entry = DecodedEntry::of(&stored, &mut lease)?;
-        let left = entry.matching(query).count().saturating_sub(scan.taken);
-        let wanted = left.min(self.most - self.messages.len());
-        let first = if query.oldest_first {
-            scan.taken
-        } else {
-            left - wanted
-        };
-        let mut found = VecDeque::new();
-        for (index, message) in entry.matching(query).skip(first).take(wanted) {
-            if query.oldest_first && self.is_full() {
+        let mut heads = BinaryHeap::new();
+        for (index, scan) in scans.iter_mut().enumerate() {
+            let head = scan.peek(&mut self.schemas).await?;
+            heads.extend(head.map(|head| (rank(head.time_ms), index)));
+        }
+        // Start the time limit only now, so that every request makes progress beyond the previous
+        // request.
+        self.deadline = Instant::now() + Duration::from_millis(SEARCH_MS);
+        while let Some((_, index)) = heads.pop()
+            && let Some(scan) = scans.get_mut(index)
+            && let Some(head) = scan.peek(&mut self.schemas).await?
+        {
+            if head.may_match
+                && let Some(taken) = self.take(scan, head.position).await?
+            {
+                scan.taken = taken;
                 break;
             }
-            let text = entry
-                .json(scan.name, head.position, index, &message, query)
-                .to_string();
-            self.bytes += text.len();
-            if query.oldest_first {
-                found.push_back(text);
-                continue;
+            scan.advance();
+            if self.is_complete(Instant::now()) {
+                break;
             }
-            // A batch can only be read forwards, so in a newest-first search, newer messages
-            // replace older ones when the response is full.
-            found.push_front(text);
-            while let Some(oldest) = found.pop_back_if(|it| self.bytes - it.len() >= RESPONSE_BYTES)
-            {
-                self.bytes -= oldest.len();
+            let head = scan.peek(&mut self.schemas).await?;
+            heads.extend(head.map(|head| (rank(head.time_ms), index)));
+        }
+        Ok(())
+    }
+
+    fn is_complete(&self, now: Instant) -> bool {
+        self.messages.len() >= self.query.max_messages
+            || self.bytes >= RESPONSE_BYTES
+            || now >= self.deadline
+    }
+
+    /// Adds an entry's matching messages to the response. If some messages are left for the next
+    /// request, returns the number of those that have been searched.
+    async fn take(
+        &mut self,
+        scan: &PartitionSearchState<'_>,
+        position: Position,
+    ) -> Result<Option<usize>, ApiError> {
+        // Retention may have removed the entry since it was examined.
+        let Some(mut entry) = scan.read(position).await?.as_ref().map(StoredEntry::parse) else {
+            return Ok(None);
+        };
+        let mut lease = scan.lease();
+        chunks::join(scan, position, &mut entry, &mut lease.entry).await?;
+        entry.unpack(&mut lease.entry)?;
+        let count = entry.count();
+        let searched = scan.searched(position, entry, &mut self.schemas, &mut lease.value);
+        let (mut searched, mut resumed) = (searched.await?, Instant::now());
+        for taken in scan.taken..count {
+            let index = if self.query.oldest_first {
+                taken
+            } else {
+                count - 1 - taken
+            };
+            if searched.matches(index) {
+                let text = searched.json(scan.name, index).to_string();
+                self.bytes += text.len();
+                // The response's body is a second copy.
+                self.lease.grow_to(2 * self.bytes as u64)?;
+                self.messages.push(text);
+            }
+            let now = Instant::now();
+            if self.is_complete(now) {
+                return Ok(Some(taken + 1).filter(|taken| *taken < count));
+            }
+            if now - resumed >= SLICE {
+                tokio::task::yield_now().await;
+                resumed = Instant::now();
             }
         }
-        scan.taken += found.len();
-        let is_done = found.len() == left;
-        self.messages.extend(found);
-        Ok(is_done)
+        Ok(None)
     }
 }

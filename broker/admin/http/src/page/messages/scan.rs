@@ -1,7 +1,9 @@
 //! Scans the entries of one partition for a message search, forwards or backwards.
 
-use super::entry::{DecodedEntry, EntryBytesOrReadError};
+use super::entry::{EntryBytesOrReadError, StoredEntry};
+use super::message::SearchedEntry;
 use super::query::{MessageSearchQuery, SearchResumePosition};
+use super::schemas::SchemaCache;
 use crate::ApiState;
 use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
@@ -18,11 +20,15 @@ use vela_log::Position;
 /// bounded part of them, which is dropped before the next part is read.
 const READ_AHEAD: u16 = 512;
 /// The time after which a search lets the thread's other requests run.
-const SLICE: Duration = Duration::from_micros(200);
+pub(super) const SLICE: Duration = Duration::from_micros(200);
 /// The processing time and the number of reads after which a search gives up a range of entries for
 /// a shorter one, because its time limit is checked only between ranges.
 const RANGE_TIME: Duration = Duration::from_millis(20);
 const RANGE_READS: u16 = 8;
+/// Batching and retries store a message after others that were published later. A search therefore
+/// continues for this many milliseconds beyond the end of its time range. It counts the entries after
+/// that, and searches them on request.
+const LATE_MS: u64 = 60_000;
 
 /// The result of examining an entry. The entry's bytes are not kept, so searching many partitions
 /// needs little memory.
@@ -31,8 +37,14 @@ pub(super) struct EntrySearchResult {
     pub(super) position: Position,
     /// The entry's timestamp, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
-    /// Whether any of the entry's messages matches the query.
-    pub(super) matches: bool,
+    /// False if none of the entry's messages matches the query.
+    pub(super) may_match: bool,
+}
+
+/// The memory for one unpacked entry, and for decoding one of its messages.
+pub(super) struct SearchLeases {
+    pub(super) entry: HttpMemoryReservation,
+    pub(super) value: HttpMemoryReservation,
 }
 
 /// The entries still to be read, as non-empty entry ranges per ledger, in ascending order.
@@ -89,6 +101,11 @@ impl UnsearchedEntryRanges {
         self.0 = kept;
     }
 
+    fn len(&self) -> u64 {
+        let ranges = self.0.iter().map(|(_, entries)| entries);
+        ranges.map(|it| it.end.abs_diff(it.start)).sum()
+    }
+
     fn peek(&self, forwards: bool) -> Option<Position> {
         match forwards {
             true => (self.0.front()).map(|(ledger, all)| Position::new(*ledger, all.start)),
@@ -139,9 +156,13 @@ pub(super) struct PartitionSearchState<'a> {
     window: u16,
     /// The timestamp of the last entry that had a timestamp.
     time_ms: u64,
-    /// Number of messages of the next entry that have already been returned.
+    /// Number of messages of the next entry that have already been searched.
     pub(super) taken: usize,
+    /// The subscription's partly acknowledged batches, in ascending order.
+    partials: Vec<(Position, Vec<i64>)>,
     misses_acks: bool,
+    /// Number of entries that are left out because they were stored long after the time range.
+    pub(super) entries_later: u64,
     /// A lower bound for the positions of entries that are published later.
     end: Position,
 }
@@ -190,7 +211,9 @@ impl<'a> PartitionSearchState<'a> {
             window: 1,
             time_ms: if query.oldest_first { 0 } else { u64::MAX },
             taken: 0,
+            partials: Vec::new(),
             misses_acks: false,
+            entries_later: 0,
             end: Position::new(0, 0),
         }
     }
@@ -207,7 +230,11 @@ impl<'a> PartitionSearchState<'a> {
         if let Some(cursor) = cursor {
             self.unread.keep_from(after(cursor.mark_delete));
             self.unread.remove(&cursor.ranges);
-            self.misses_acks = cursor.ranges_total > cursor.ranges.len() as u64;
+            self.partials.clone_from(&cursor.partials);
+            self.partials
+                .sort_unstable_by_key(|(position, _)| *position);
+            self.misses_acks = cursor.ranges_total > cursor.ranges.len() as u64
+                || cursor.partials_total > cursor.partials.len() as u64;
         }
         cursor.is_some()
     }
@@ -235,8 +262,14 @@ impl<'a> PartitionSearchState<'a> {
         if let Some(first) = self.first_at(self.query.from_ms).await? {
             self.unread.keep_from(first);
         }
-        if let Some(end) = self.first_at(self.query.to_ms).await? {
+        let to_ms = self.query.to_ms.filter(|_| !self.query.includes_late);
+        if let Some(end) = self
+            .first_at(to_ms.map(|it| it.saturating_add(LATE_MS)))
+            .await?
+        {
+            let all = self.unread.len();
             self.unread.keep_before(end);
+            self.entries_later = all - self.unread.len();
         }
         Ok(())
     }
@@ -254,15 +287,18 @@ impl<'a> PartitionSearchState<'a> {
     }
 
     /// Returns the next entry without advancing, or `None` at the end.
-    pub(super) async fn peek(&mut self) -> Result<Option<EntrySearchResult>, ApiError> {
+    pub(super) async fn peek(
+        &mut self,
+        schemas: &mut SchemaCache<'_>,
+    ) -> Result<Option<EntrySearchResult>, ApiError> {
         while self.examined.is_empty() && !self.unread.0.is_empty() {
-            self.examine().await?;
+            self.examine(schemas).await?;
         }
         Ok(self.examined.front().copied())
     }
 
     /// Examines the next range of entries, or finds that the range must be shorter.
-    async fn examine(&mut self) -> Result<(), ApiError> {
+    async fn examine(&mut self, schemas: &mut SchemaCache<'_>) -> Result<(), ApiError> {
         let forwards = self.query.oldest_first;
         let Some((ledger, range)) = self.unread.take(forwards, self.window) else {
             return Ok(());
@@ -274,11 +310,14 @@ impl<'a> PartitionSearchState<'a> {
             let read = self.read_from(first, entries.end - entries.start).await?;
             let mut resumed = Instant::now();
             for (stored, entry) in read.into_iter().zip(&mut entries) {
-                let decoded = stored.as_ref().map(|it| DecodedEntry::of(it, &mut lease));
-                let decoded = decoded.transpose()?;
-                let time_ms = decoded.as_ref().and_then(|it| it.time_ms);
-                let matches = decoded.is_some_and(|it| it.matching(self.query).next().is_some());
-                results.push((Position::new(ledger, entry), time_ms, matches));
+                let position = Position::new(ledger, entry);
+                let entry = stored.as_ref().map(StoredEntry::parse);
+                let time_ms = entry.as_ref().and_then(|it| it.time_ms);
+                let may_match = match entry {
+                    Some(entry) => self.may_match(position, entry, schemas, &mut lease).await?,
+                    None => false,
+                };
+                results.push((position, time_ms, may_match));
                 let took = resumed.elapsed();
                 if took >= SLICE {
                     spent += took;
@@ -301,15 +340,81 @@ impl<'a> PartitionSearchState<'a> {
         if !forwards {
             results.reverse();
         }
-        for (position, time_ms, matches) in results {
+        for (position, time_ms, may_match) in results {
             self.time_ms = time_ms.unwrap_or(self.time_ms);
             self.examined.push_back(EntrySearchResult {
                 position,
                 time_ms: self.time_ms,
-                matches,
+                may_match,
             });
         }
         Ok(())
+    }
+
+    /// Returns false if no message of an entry matches. It does not join chunks, and gives up on a
+    /// batch that takes long.
+    async fn may_match(
+        &self,
+        position: Position,
+        mut entry: StoredEntry,
+        schemas: &mut SchemaCache<'_>,
+        lease: &mut SearchLeases,
+    ) -> Result<bool, ApiError> {
+        let is_included = self.query.includes(&entry);
+        if !is_included || !self.query.looks_inside() || entry.chunk().is_some() {
+            return Ok(is_included);
+        }
+        entry.unpack(&mut lease.entry)?;
+        let mut searched = self
+            .searched(position, entry, schemas, &mut lease.value)
+            .await?;
+        let began = Instant::now();
+        let is_slow = |index| index % 16 == 1 && began.elapsed() >= RANGE_TIME;
+        Ok((0..searched.entry.count()).any(|index| is_slow(index) || searched.matches(index)))
+    }
+
+    /// Prepares an unpacked entry for the search of its messages.
+    pub(super) async fn searched<'b>(
+        &'b self,
+        position: Position,
+        entry: StoredEntry,
+        schemas: &mut SchemaCache<'_>,
+        lease: &'b mut HttpMemoryReservation,
+    ) -> Result<SearchedEntry<'b>, ApiError> {
+        let partial = self
+            .partials
+            .binary_search_by_key(&position, |it| it.0)
+            .ok();
+        Ok(SearchedEntry {
+            query: self.query,
+            schema: schemas.of(&entry).await?,
+            entry,
+            position,
+            ack_set: partial
+                .and_then(|it| self.partials.get(it))
+                .map(|it| &it.1[..]),
+            selector_budget: Default::default(),
+            lease,
+        })
+    }
+
+    /// Returns the positions of all stored entries before `end`, the latest first.
+    pub(super) async fn positions_before(
+        &self,
+        end: Position,
+    ) -> Result<impl Iterator<Item = Position> + use<>, ApiError> {
+        let mut all = match self
+            .api
+            .cores
+            .ask(self.name, TopicRequest::InternalStats)
+            .await?
+        {
+            AdminResponse::Internal(stats) => UnsearchedEntryRanges::of(&stats),
+            other => return Err(target::error(self.name, "", other)),
+        };
+        all.keep_before(end);
+        let entries = std::iter::from_fn(move || all.take(false, 1));
+        Ok(entries.map(|(ledger, entry)| Position::new(ledger, entry.start)))
     }
 
     /// Reads at least one and at most `count` entries. `None` stands for a deleted entry.
@@ -329,9 +434,10 @@ impl<'a> PartitionSearchState<'a> {
         }
     }
 
-    /// Returns an empty memory reservation, to be grown when an entry is unpacked.
-    pub(super) fn lease(&self) -> HttpMemoryReservation {
-        self.api.answers.empty(self.api.owner())
+    /// Returns empty memory reservations, to be grown when an entry is unpacked.
+    pub(super) fn lease(&self) -> SearchLeases {
+        let [entry, value] = [(); 2].map(|()| self.api.answers.empty(self.api.owner()));
+        SearchLeases { entry, value }
     }
 
     /// Reads the entry at `position`. Returns `None` if the entry has been deleted.
@@ -375,12 +481,10 @@ impl<'a> PartitionSearchState<'a> {
     }
 
     pub(super) fn entries_left(&self) -> u64 {
-        let unread = self.unread.0.iter();
-        let unread = unread.map(|(_, entries)| entries.end.abs_diff(entries.start));
-        unread.sum::<u64>() + self.examined.len() as u64
+        self.unread.len() + self.examined.len() as u64
     }
 
-    /// Returns whether the subscription has more acknowledged ranges than the topic's internal
+    /// Returns whether the subscription has more acknowledged ranges or batches than the topic's internal
     /// stats list, so that some acknowledged entries are searched too.
     pub(super) fn misses_acks(&self) -> bool {
         self.misses_acks
