@@ -188,10 +188,9 @@ pub struct Produce {
 /// The schema of the messages.
 #[derive(Debug, Args)]
 pub struct SchemaArguments {
-    /// The topic's schema type. Values are validated for string, json and avro (avro values are
-    /// written as JSON)
-    #[arg(long, value_enum, default_value_t = SchemaKind::Bytes)]
-    pub schema_type: SchemaKind,
+    /// The schema of the values; by default auto when messages are printed as text, and else bytes
+    #[arg(long, value_enum)]
+    pub schema_type: Option<SchemaKind>,
     /// File with the schema definition, for the types json and avro
     #[arg(long, value_name = "FILE")]
     pub schema_definition: Option<PathBuf>,
@@ -200,6 +199,8 @@ pub struct SchemaArguments {
 /// The schema types that the command line supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SchemaKind {
+    /// The topic's own schema, of any type. Values are written and shown as in the web UI.
+    Auto,
     /// Raw bytes, without a schema.
     Bytes,
     /// UTF-8 text.
@@ -256,7 +257,12 @@ pub struct Read {
     /// The topic to read
     pub topic: String,
     /// The position to start at: earliest, latest, or LEDGER:ENTRY[:PARTITION[:INDEX]]
-    #[arg(long, short = 'm', default_value = "latest")]
+    #[arg(
+        long,
+        short = 'm',
+        default_value = "latest",
+        default_value_if("compacted", "true", "earliest")
+    )]
     pub start_message_id: String,
     /// Start at the start message instead of after it; with latest, at the last message of each
     /// partition
@@ -268,6 +274,10 @@ pub struct Read {
     /// Exit after reading the last available message
     #[arg(long)]
     pub until_end: bool,
+    /// Read the compacted topic: the last value of each key, and what was published since the last
+    /// compaction. Starts at the earliest message unless -m says otherwise
+    #[arg(long)]
+    pub compacted: bool,
     /// Your role, if the namespace has subscriptionAuthMode Prefix
     #[arg(long, value_name = "ROLE")]
     pub subscription_role_prefix: Option<String>,

@@ -1,7 +1,7 @@
 //! The `consume` and `read` commands of `vela-client`.
 
 use super::args::{Connection, Consume, Kind, Read, Receive};
-use super::output::show;
+use super::output::MessagePrinter;
 use super::progress::{CliProgressReporter, MessageRateLimiter};
 use super::value::CliPayloadSchema;
 use super::{CliExitError, InterruptListener, connect};
@@ -35,9 +35,11 @@ pub(super) async fn consume(
         true => Kind::Shared,
         false => Kind::Exclusive,
     };
+    let schema = CliPayloadSchema::for_receiving(&arguments.receive)?;
+    let printer = MessagePrinter::new(connection, &arguments.receive, &schema);
     let mut builder = client
         .consumer()
-        .schema(CliPayloadSchema::of(&arguments.receive.schema)?)
+        .schema(schema)
         .subscription(&arguments.subscription_name)
         .subscription_type(match arguments.subscription_type.unwrap_or(usual) {
             Kind::Exclusive => SubscriptionType::Exclusive,
@@ -62,6 +64,7 @@ pub(super) async fn consume(
     let ended = receive(
         connection,
         &arguments.receive,
+        printer,
         interrupt,
         &mut &consumer,
         (!arguments.no_ack).then_some(&consumer),
@@ -94,9 +97,12 @@ pub(super) async fn read(
         },
     };
     let client = connect(connection).await?;
+    let schema = CliPayloadSchema::for_receiving(&arguments.receive)?;
+    let printer = MessagePrinter::new(connection, &arguments.receive, &schema);
     let mut builder = client
         .reader(&arguments.topic)
-        .schema(CliPayloadSchema::of(&arguments.receive.schema)?)
+        .schema(schema)
+        .read_compacted(arguments.compacted)
         .receiver_queue_size(arguments.receive.receiver_queue_size)
         .start(start);
     if let Some(role) = &arguments.subscription_role_prefix {
@@ -126,6 +132,7 @@ pub(super) async fn read(
     let ended = receive(
         connection,
         &arguments.receive,
+        printer,
         interrupt,
         &mut source,
         None,
@@ -166,13 +173,14 @@ impl CliMessageSource for ReaderMessageSource {
 async fn receive(
     connection: &Connection,
     arguments: &Receive,
+    printer: MessagePrinter,
     interrupt: InterruptListener,
     source: &mut impl CliMessageSource,
     acknowledger: Option<&Consumer<Bytes>>,
     verb: &'static str,
 ) -> Result<(), CliExitError> {
     let mut receiving = CliReceiveLoop {
-        connection,
+        printer,
         arguments,
         interrupt,
         out: AckingMessagePrinter {
@@ -222,7 +230,7 @@ impl AckingMessagePrinter<'_> {
 }
 
 struct CliReceiveLoop<'a> {
-    connection: &'a Connection,
+    printer: MessagePrinter,
     arguments: &'a Receive,
     interrupt: InterruptListener,
     out: AckingMessagePrinter<'a>,
@@ -245,12 +253,7 @@ impl CliReceiveLoop<'_> {
             };
             let bytes = message.payload().len();
             if !self.arguments.hide_content {
-                show(
-                    &mut self.out.writer,
-                    &message,
-                    self.arguments.output,
-                    self.connection.json,
-                )?;
+                self.printer.show(&mut self.out.writer, &message)?;
             }
             self.out.hold(message).await?;
             self.progress.done(bytes);

@@ -15,6 +15,7 @@ mod produce;
 mod progress;
 mod replay;
 mod security;
+mod topic_schema;
 mod value;
 
 pub use args::Arguments;

@@ -1,6 +1,8 @@
 //! Formats received messages for standard output.
 
-use super::args::Output;
+use super::args::{Connection, Output, Receive};
+use super::topic_schema::WriterSchemas;
+use super::value::CliPayloadSchema;
 use crate::message::Message;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -8,41 +10,89 @@ use bytes::Bytes;
 use serde_json::json;
 use std::fmt::Write as _;
 use std::io::{self, Write};
+use std::sync::Arc;
 
-/// Writes one received message in the selected output format.
-pub(super) fn show(
-    out: &mut impl Write,
-    message: &Message<Bytes>,
+/// Writes received messages in the selected output format.
+pub(super) struct MessagePrinter {
     output: Output,
     as_json: bool,
-) -> io::Result<()> {
-    let nothing = Bytes::new();
-    let (value, fault) = match message.value() {
-        _ if message.is_null() => (&nothing, None),
-        Ok(value) => (value, None),
-        Err(error) => (message.payload(), Some(error.to_string())),
-    };
-    if as_json {
-        return writeln!(out, "{}", to_json(message, value, fault));
-    }
-    match output {
-        Output::Raw => out.write_all(value),
-        Output::Hex => {
-            head(out, message, fault.as_deref())?;
-            writeln!(out, "{}", hex(value))
+    schemas: Option<Arc<WriterSchemas>>,
+}
+
+/// What is printed of a message's contents.
+struct ShownContents<'a> {
+    key: Option<&'a str>,
+    /// `None` if the value is null.
+    value: Option<&'a [u8]>,
+    fault: Option<String>,
+}
+
+impl MessagePrinter {
+    pub(super) fn new(
+        connection: &Connection,
+        arguments: &Receive,
+        schema: &CliPayloadSchema,
+    ) -> Self {
+        Self {
+            output: arguments.output,
+            as_json: connection.json,
+            schemas: match schema {
+                CliPayloadSchema::Writers(schemas) => Some(schemas.clone()),
+                _ => None,
+            },
         }
-        Output::Text => {
-            head(out, message, fault.as_deref())?;
-            writeln!(out, "{}", String::from_utf8_lossy(value))
+    }
+
+    pub(super) fn show(&self, out: &mut impl Write, message: &Message<Bytes>) -> io::Result<()> {
+        let (value, fault) = match message.value() {
+            _ if message.is_null() => (None, None),
+            Ok(value) => (Some(&value[..]), None),
+            Err(error) => (Some(&message.payload()[..]), Some(error.to_string())),
+        };
+        let (raw, key) = (message.raw(), message.key());
+        let mut shown = ShownContents { key, value, fault };
+        let binary_key = key.filter(|_| raw.key_is_base64());
+        let binary_key = binary_key.and_then(|it| BASE64.decode(it).ok());
+        let key_bytes = binary_key.as_deref().or(key.map(str::as_bytes));
+        let decoded = self
+            .schemas
+            .as_ref()
+            .and_then(|it| it.decode(raw, key_bytes));
+        if let Some(decoded) = &decoded {
+            let text = decoded.value.as_deref().map(str::as_bytes);
+            shown = ShownContents {
+                key: decoded.key.as_deref().or(key),
+                value: text.or(value).filter(|_| !decoded.is_null),
+                fault: decoded.problem.clone(),
+            };
+        }
+        if self.as_json {
+            return writeln!(out, "{}", to_json(message, shown));
+        }
+        let value = shown.value.unwrap_or_default();
+        match self.output {
+            Output::Raw => out.write_all(value),
+            Output::Hex => {
+                head(out, message, &shown)?;
+                writeln!(out, "{}", hex(value))
+            }
+            Output::Text => {
+                head(out, message, &shown)?;
+                writeln!(out, "{}", String::from_utf8_lossy(value))
+            }
         }
     }
 }
 
 /// Writes a message's prefix (`key:[…], properties:[…], content:`) in the format of
 /// `pulsar-client`.
-fn head(out: &mut impl Write, message: &Message<Bytes>, fault: Option<&str>) -> io::Result<()> {
+fn head(
+    out: &mut impl Write,
+    message: &Message<Bytes>,
+    shown: &ShownContents<'_>,
+) -> io::Result<()> {
     write!(out, "id:[{}], ", message.id())?;
-    if let Some(key) = message.key() {
+    if let Some(key) = shown.key {
         write!(out, "key:[{key}], ")?;
     }
     let properties: Vec<_> = message
@@ -52,13 +102,13 @@ fn head(out: &mut impl Write, message: &Message<Bytes>, fault: Option<&str>) -> 
     if !properties.is_empty() {
         write!(out, "properties:[{}], ", properties.join(", "))?;
     }
-    if let Some(fault) = fault {
+    if let Some(fault) = &shown.fault {
         write!(out, "undecodable ({fault}), ")?;
     }
     write!(out, "content:")
 }
 
-fn to_json(message: &Message<Bytes>, value: &Bytes, fault: Option<String>) -> serde_json::Value {
+fn to_json(message: &Message<Bytes>, shown: ShownContents<'_>) -> serde_json::Value {
     let raw = message.raw();
     let properties: serde_json::Map<_, _> = message
         .properties()
@@ -67,7 +117,7 @@ fn to_json(message: &Message<Bytes>, value: &Bytes, fault: Option<String>) -> se
     let mut object = json!({
         "topic": message.topic(),
         "message_id": message.id().to_string(),
-        "key": message.key(),
+        "key": shown.key,
         "properties": properties,
         "publish_time": raw.publish_time(),
         "event_time": raw.event_time(),
@@ -75,17 +125,14 @@ fn to_json(message: &Message<Bytes>, value: &Bytes, fault: Option<String>) -> se
         "producer_name": message.producer_name(),
         "redelivery_count": message.redelivery_count(),
     });
-    let (name, shown) = if message.is_null() {
-        ("value", serde_json::Value::Null)
-    } else {
-        match std::str::from_utf8(value) {
-            Ok(text) => ("value", text.into()),
-            Err(_) => ("value_base64", BASE64.encode(value).into()),
-        }
+    let (name, value) = match shown.value.map(|it| (it, str::from_utf8(it))) {
+        None => ("value", serde_json::Value::Null),
+        Some((_, Ok(text))) => ("value", text.into()),
+        Some((bytes, Err(_))) => ("value_base64", BASE64.encode(bytes).into()),
     };
     if let Some(object) = object.as_object_mut() {
-        object.insert(name.to_owned(), shown);
-        if let Some(fault) = fault {
+        object.insert(name.to_owned(), value);
+        if let Some(fault) = shown.fault {
             object.insert("undecodable".to_owned(), fault.into());
         }
     }
@@ -108,7 +155,6 @@ mod tests {
     use super::*;
     use crate::core::consumer::ReceivedMessage;
     use crate::{MessageId, schema};
-    use std::sync::Arc;
     use vela_proto::{KeyValue, MessageMetadata};
 
     fn message(payload: &'static [u8]) -> Message<Bytes> {
@@ -132,9 +178,14 @@ mod tests {
         Message::new(raw, Arc::new(schema::Bytes))
     }
 
-    fn shown(payload: &'static [u8], output: Output, json: bool) -> String {
+    fn shown(payload: &'static [u8], output: Output, as_json: bool) -> String {
         let mut out = Vec::new();
-        show(&mut out, &message(payload), output, json).unwrap();
+        let printer = MessagePrinter {
+            output,
+            as_json,
+            schemas: None,
+        };
+        printer.show(&mut out, &message(payload)).unwrap();
         String::from_utf8(out).unwrap()
     }
 

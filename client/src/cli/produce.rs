@@ -81,7 +81,7 @@ pub(super) async fn run(
 async fn producer(client: &Client, arguments: &Produce) -> crate::Result<Producer<Bytes>> {
     let mut builder = client
         .producer(&arguments.topic)
-        .schema(CliPayloadSchema::of(&arguments.schema)?)
+        .schema(CliPayloadSchema::for_sending(client, arguments).await?)
         .send_timeout(arguments.send_timeout)
         .block_if_queue_full(!arguments.fail_fast)
         .compression(match arguments.compression {

@@ -1,11 +1,14 @@
 //! Converts between the text that the user types or sees and the payloads of messages with a
 //! schema.
 
-use super::args::{SchemaArguments, SchemaKind};
+use super::args::{Output, Produce, Receive, SchemaArguments, SchemaKind};
+use super::topic_schema::{LatestSchema, WriterSchemas};
+use crate::message::OutgoingMessage;
 use crate::schema::{Avro, Json, Schema, SchemaInfo, Text, value_of};
-use crate::{Error, ReceivedMessage, Result};
+use crate::{Client, Error, ReceivedMessage, Result};
 use bytes::Bytes;
 use serde_json::Value;
+use std::sync::Arc;
 use vela_input::{read_text, text};
 
 /// The schema selected on the command line. Its values are bytes: the payload itself, or its JSON
@@ -15,10 +18,30 @@ pub(super) enum CliPayloadSchema {
     Text,
     Json(Json<Value>),
     Avro(Box<Avro<Value>>),
+    /// Collects the schemas of the received messages, with which they are printed.
+    Writers(Arc<WriterSchemas>),
+    /// Encodes text with the topic's latest schema.
+    Latest(Box<LatestSchema>),
 }
 
 impl CliPayloadSchema {
-    pub(super) fn of(arguments: &SchemaArguments) -> Result<Self> {
+    pub(super) fn for_receiving(arguments: &Receive) -> Result<Self> {
+        let is_decoded = arguments.output == Output::Text && !arguments.hide_content;
+        match arguments.schema.schema_type {
+            None | Some(SchemaKind::Auto) if is_decoded => Ok(Self::Writers(Arc::default())),
+            _ => Self::of(&arguments.schema),
+        }
+    }
+
+    pub(super) async fn for_sending(client: &Client, arguments: &Produce) -> Result<Self> {
+        if arguments.schema.schema_type != Some(SchemaKind::Auto) {
+            return Self::of(&arguments.schema);
+        }
+        let latest = LatestSchema::fetch(client, &arguments.topic).await?;
+        Ok(latest.map_or(Self::Plain, |it| Self::Latest(Box::new(it))))
+    }
+
+    fn of(arguments: &SchemaArguments) -> Result<Self> {
         let definition = || match &arguments.schema_definition {
             // Trim surrounding whitespace, which would make the broker register a new schema
             // version.
@@ -33,8 +56,8 @@ impl CliPayloadSchema {
                 reason: "a schema of kind json or avro has a definition: name its file".to_owned(),
             }),
         };
-        Ok(match arguments.schema_type {
-            SchemaKind::Bytes => Self::Plain,
+        Ok(match arguments.schema_type.unwrap_or(SchemaKind::Bytes) {
+            SchemaKind::Auto | SchemaKind::Bytes => Self::Plain,
             SchemaKind::String => Self::Text,
             SchemaKind::Json => Self::Json(Json::with_definition(&definition()?)?),
             SchemaKind::Avro => Self::Avro(Box::new(Avro::with_definition(&definition()?)?)),
@@ -57,7 +80,8 @@ impl Schema for CliPayloadSchema {
 
     fn info(&self) -> Option<SchemaInfo> {
         match self {
-            Self::Plain => None,
+            Self::Plain | Self::Writers(_) => None,
+            Self::Latest(schema) => Some(schema.info.clone()),
             Self::Text => Text.info(),
             Self::Json(schema) => schema.info(),
             Self::Avro(schema) => schema.info(),
@@ -66,18 +90,27 @@ impl Schema for CliPayloadSchema {
 
     fn encode(&self, value: &Bytes) -> Result<Bytes> {
         match self {
-            Self::Plain => Ok(value.clone()),
+            Self::Plain | Self::Writers(_) => Ok(value.clone()),
+            Self::Latest(schema) => Ok(schema.encode(None, value)?.payload.into()),
             Self::Text => Text.decode(value, None).and_then(|text| Text.encode(&text)),
             Self::Json(schema) => schema.encode(&parse(value)?),
             Self::Avro(schema) => schema.encode(&parse(value)?),
         }
     }
 
+    fn encode_message(&self, value: &Bytes, message: &mut OutgoingMessage) -> Result<()> {
+        if let Self::Latest(schema) = self {
+            return schema.encode_message(value, message);
+        }
+        message.payload = self.encode(value)?;
+        Ok(())
+    }
+
     fn decode(&self, payload: &Bytes, version: Option<&[u8]>) -> Result<Bytes> {
         match self {
-            // Return the payload without validation, so that malformed messages can be inspected.
-            Self::Plain | Self::Text | Self::Json(_) => Ok(payload.clone()),
             Self::Avro(schema) => Ok(schema.decode(payload, version)?.to_string().into()),
+            // Return the payload without validation, so that malformed messages can be inspected.
+            _ => Ok(payload.clone()),
         }
     }
 
@@ -89,12 +122,20 @@ impl Schema for CliPayloadSchema {
     }
 
     fn wants_version_of(&self, topic: &str, version: &[u8]) -> bool {
-        matches!(self, Self::Avro(schema) if schema.wants_version_of(topic, version))
+        match self {
+            Self::Avro(schema) => schema.wants_version_of(topic, version),
+            Self::Writers(schemas) => schemas.wants(topic, version),
+            _ => false,
+        }
     }
 
     fn learn_version_of(&self, topic: &str, version: &[u8], writer: &SchemaInfo) -> Result<()> {
         match self {
             Self::Avro(schema) => schema.learn_version_of(topic, version, writer),
+            Self::Writers(schemas) => {
+                schemas.learn(topic, version, writer);
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
@@ -112,7 +153,7 @@ mod tests {
         let definition = r#"{"name":"Order","type":"record","fields":[{"name":"id","type":["null","int"]},{"name":"item","type":["null","string"]}]}"#;
         std::fs::write(file.path(), definition).unwrap();
         let arguments = |kind| SchemaArguments {
-            schema_type: kind,
+            schema_type: Some(kind),
             schema_definition: Some(file.path().to_owned()),
         };
         let avro = CliPayloadSchema::of(&arguments(SchemaKind::Avro)).unwrap();
