@@ -25,10 +25,9 @@ const ASSETS: &[(&str, &str, &str)] = assets! {
     "text/css; charset=utf-8": "style.css";
     "image/svg+xml": "icon.svg";
     "text/javascript; charset=utf-8":
-        "actions.js", "api.js", "avro.js", "backlog.js", "bytes.js", "cluster.js", "counts.js", "dialog.js", "diff.js",
-        "disk.js", "dom.js",
-        "events.js", "format.js", "health.js", "main.js", "messages.js", "namespaces.js", "overview.js", "payload.js",
-        "permissions.js", "policies.js", "protobuf.js", "publish.js", "replay.js", "save.js", "scalable.js",
+        "actions.js", "api.js", "backlog.js", "cancel.js", "cluster.js", "counts.js", "dialog.js", "diff.js", "disk.js",
+        "dom.js", "events.js", "format.js", "health.js", "main.js", "messages.js", "namespaces.js", "overview.js",
+        "payload.js", "permissions.js", "policies.js", "publish.js", "replay.js", "save.js", "scalable.js",
         "scheduled.js", "schemas.js", "search.js", "segments.js", "session.js", "subscriptions.js", "tenants.js",
         "topic.js", "topics.js", "traffic.js", "upgrade.js", "why.js", "widgets.js";
 };

@@ -2,13 +2,14 @@
 
 import { get, topicPath } from "./api.js";
 import { entries } from "./backlog.js";
+import { cancelButton } from "./cancel.js";
 import { checkbox, field, menu, openDialog, toast } from "./dialog.js";
 import { h, render } from "./dom.js";
 import { bytes, count, parseTopic, plural, sentence, time } from "./format.js";
 import { indent } from "./payload.js";
 import { isDeadLetter, letterId, replayOneOf } from "./replay.js";
 import { save } from "./save.js";
-import { Search, fullId } from "./search.js";
+import { Search, fullId, wholeMessage } from "./search.js";
 import { updates } from "./session.js";
 import { card, empty, facts, href, table } from "./widgets.js";
 
@@ -18,10 +19,10 @@ const PAGE = 50;
 const PREVIEW = 300;
 /** Partitions that a menu lists. Beyond that the number is typed. */
 const MENU_PARTITIONS = 256;
-const FILTERS = ["key", "property", "selector", "text", "from", "to", "partition", "subscription", "order", "raw"];
+const FILTERS = ["key", "property", "selector", "text", "from", "to", "partition", "subscription", "order", "scheduled", "late"];
 
 export function messages(topic, parameters, redraw) {
-  const filter = Object.fromEntries(FILTERS.map((name) => [name, parameters[name] || undefined]));
+  const filter = Object.fromEntries(FILTERS.map((name) => [name, parameters[name]?.trim() || undefined]));
   const isFiltered = FILTERS.some((name) => name !== "order" && filter[name]);
   /** The search, and the number of its rows that are drawn. */
   let search, shown;
@@ -70,7 +71,11 @@ export function messages(topic, parameters, redraw) {
 
   function replayButton(subscriptions) {
     const names = filter.subscription ? [filter.subscription] : subscriptions;
-    const onclick = () => replayOneOf(topic, names, chosen.size ? [...chosen] : undefined);
+    async function onclick() {
+      const isComplete = await replayOneOf(topic, names, chosen.size ? [...chosen] : undefined);
+      // A replayed letter stays stored, so only the backlog shows which ones are left.
+      if (isComplete === true) location.hash = address(topic, { ...filter, subscription: names[0] });
+    }
     return h("button.change", { onclick, "data-key": "replay" }, chosen.size ? `Replay ${count(chosen.size)} chosen` : "Replay the whole backlog");
   }
 
@@ -81,11 +86,12 @@ export function messages(topic, parameters, redraw) {
       // A screen reader would never finish announcing a live count.
       h("span.note", { role: !isLive && "status" }, isLive
         ? [updates.paused ? "Paused" : [h("span.dot.ok"), " Live"], ` · ${count(arrived)} new · ${listed} kept`]
-        : [activity && "Searching… ", `${listed} · searched ${count(searched)} of ${entries(searched + entriesLeft)}`]),
+        : [activity && "Searching… ", listed, entriesLeft > 0 && " so far",
+          ` · searched ${count(searched)} of ${entries(searched + entriesLeft)}`]),
       rows.some(isDeadLetter) && replayButton(subscriptions),
       search.canFollow && h("button", { onclick: isLive ? stop : () => search.follow(), "data-key": "follow" },
         isLive ? "Stop following" : "Follow"),
-      h("button", { onclick: () => save(search, rows, topic.local), disabled: !rows.length, "data-key": "save" }, "Save"));
+      h("button", { onclick: () => save((signal) => search.all(signal), topic.local), disabled: !rows.length, "data-key": "save" }, "Save"));
   }
 
   function draw({ subscriptions }) {
@@ -94,13 +100,18 @@ export function messages(topic, parameters, redraw) {
     const none = isLive ? "Waiting for new messages…" : isFiltered ? "No message matches." : "No messages are stored.";
     const goesOn = next && !isLive;
     return [
-      form(topic, filter, subscriptions, isFiltered, search.isBinary),
+      form(topic, filter, subscriptions, isFiltered),
       card("Messages", search.entriesLeft >= 0 && toolbar(search, subscriptions),
-        search.mayBeAcknowledged && h("p.warning", null, "The subscription has acknowledged so many separate ranges ",
-          "that the list may include acknowledged messages after the first thousand of them."),
+        search.mayBeAcknowledged && h("p.warning", null, "The subscription has acknowledged so many separate ranges or parts of batches ",
+          "that the list may include acknowledged messages."),
+        search.entriesLater > 0 && h("p.foot.note", null, `Left out: ${entries(search.entriesLater)} after those of this time range. `,
+          "A message that arrived over a minute late may be among them. ",
+          h("a", { href: address(topic, { ...filter, late: "on" }) }, "Search them too")),
+        rows.some(isDeadLetter) && !filter.subscription && h("p.foot.note", null,
+          "This list has all stored letters, also those that were replayed. To see only those that wait, choose a backlog under Among."),
         skipped > 0 && h("p.warning", null, `Messages came faster than the page reads them, so it left out ${entries(skipped)}.`),
         problem && h(isLive ? "p.warning" : "p.problem", null, problem),
-        rows.length > 0 && h("div.messages", null, table(columns(topic, search, tick), rows.slice(0, shown))),
+        rows.length > 0 && h("div.messages", null, table(columns(topic, filter, tick), rows.slice(0, shown))),
         !rows.length && !goesOn && !problem && empty(none),
         (goesOn || rows.length > shown) &&
           empty(h("button", { onclick: isSearching ? stop : showMore, "data-key": "more" }, isSearching ? "Stop" : "Show more"))),
@@ -110,14 +121,15 @@ export function messages(topic, parameters, redraw) {
   return { still: true, load, draw, close: () => search?.stop() };
 }
 
-function form(topic, filter, subscriptions, isFiltered, isBinary) {
-  const address = (filter) => href("topic", { name: topic.full, tab: "messages", ...filter });
+const address = (topic, filter) => href("topic", { name: topic.full, tab: "messages", ...filter });
+
+function form(topic, filter, subscriptions, isFiltered) {
   const onsubmit = (event) => {
     event.preventDefault();
     const values = Object.fromEntries(new FormData(event.target));
     for (const name of ["from", "to"]) values[name] &&= new Date(values[name]).toISOString();
-    if (location.hash === address(values)) dispatchEvent(new Event("changed"));
-    else location.hash = address(values);
+    if (location.hash === address(topic, values)) dispatchEvent(new Event("changed"));
+    else location.hash = address(topic, values);
   };
   const text = (label, name, more) =>
     field(label, { name, value: filter[name], required: false, "data-key": name, ...more });
@@ -125,11 +137,11 @@ function form(topic, filter, subscriptions, isFiltered, isBinary) {
     { type: "datetime-local", step: 1, value: filter[name] && time(Date.parse(filter[name])).slice(0, -4) });
   const partitions = Array.from({ length: topic.partitions }, (_, index) => [`${index}`, `${index}`]);
   // The key replaces what was typed when the address changes, and only then.
-  return h("form.card.filters.search", { onsubmit, "data-key": address(filter), "aria-label": "Filters" },
+  return h("form.card.filters.search", { onsubmit, "data-key": address(topic, filter), "aria-label": "Filters" },
     text("Key", "key", { placeholder: "any" }),
     text("Property", "property", { placeholder: "name=value" }),
     text("Selector", "selector", { placeholder: "region = 'eu' AND total > 10" }),
-    text("Payload contains", "text", { placeholder: "any text" }),
+    text("Payload contains", "text", { placeholder: "text, case-sensitive" }),
     menu("Among", "subscription", [["", "All messages"],
       ...subscriptions.map((name) => [name, `Backlog of ${name}`])], filter.subscription),
     date("Published from", "from"),
@@ -141,43 +153,53 @@ function form(topic, filter, subscriptions, isFiltered, isBinary) {
         : partitions.length > 0 && menu("Partition", "partition", [["", "All"], ...partitions], filter.partition)),
     h("div.buttons", null,
       h("button.primary", { "data-key": "search" }, "Search"),
-      isFiltered && h("a", { href: address({}) }, "Clear filters")),
-    isBinary && checkbox("Search only the stored bytes: faster, but it finds no numbers or field names", "raw", !!filter.raw));
+      isFiltered && h("a", { href: address(topic, {}) }, "Clear filters")),
+    checkbox("Only scheduled messages that are not due yet", "scheduled", Boolean(filter.scheduled)));
 }
 
 const cut = (text) => (text.length > PREVIEW ? `${text.slice(0, PREVIEW)}…` : text);
 
-function columns(topic, search, tick) {
-  const open = (row) => h("button.link",
-    { onclick: () => showMessage(row, search), "data-key": `${row.topic} ${fullId(row)}` }, fullId(row));
+/** The columns that identify a message and show its contents. */
+export function contentColumns() {
+  const open = (row) => h("button.link", { onclick: () => showMessage(row), "data-key": `${row.topic} ${fullId(row)}` }, fullId(row));
   const value = (row) => [
     h("div.value-text", null, h("code", null, cut(row.summary))),
     row.problem && h("p.note", null, sentence(row.problem)),
     row.properties.slice(0, 6).map(([name, value]) => [h("span.tag", null, cut(`${name}=${value}`)), " "]),
   ];
   return [
-    { label: "Published", text: true, cell: (row) => [tick(row), row.publishTime === null ? "–" : time(row.publishTime)] },
-    topic.partitions > 0 && { label: "Partition", cell: (row) => parseTopic(row.topic).partition },
     { label: "Message ID", text: true, cell: open },
     { label: "Key", text: true, cell: (row) => cut(row.keyText ?? "–") },
     { label: "Value", text: true, cell: value },
-    { label: "Size", cell: (row) => bytes(row.size) },
+  ];
+}
+
+function columns(topic, { scheduled, subscription }, tick) {
+  return [
+    scheduled
+      ? { label: "Deliver at", text: true, cell: (row) => time(row.deliverAt) }
+      : { label: "Published", text: true, cell: (row) => [tick(row), row.publishTime === null ? "–" : time(row.publishTime)] },
+    topic.partitions > 0 && { label: "Partition", cell: (row) => parseTopic(row.topic).partition },
+    ...contentColumns(),
+    scheduled && subscription
+      ? { label: "Actions", cell: (row) => h("div.buttons", null, cancelButton(subscription, row)) }
+      : { label: "Size", cell: (row) => bytes(row.size) },
   ].filter(Boolean);
 }
 
 /** Shows one message. A row has only the beginning of a long payload, so that is fetched again. */
-export async function showMessage(row, search) {
+async function showMessage(row) {
   const content = h("div.entry", null, details(row));
-  const copy = () => navigator.clipboard.writeText(content.querySelector("pre").textContent)
-    .then(() => toast("Copied the value"), (error) => toast(`The value was not copied: ${error.message}`));
+  const copy = () => navigator.clipboard.writeText(row.value ?? content.querySelector("pre").textContent)
+    .then(() => toast(row.isCut ? "Copied the beginning of the value" : "Copied the value"), (error) => toast(`The value was not copied: ${error.message}`));
   const dialog = openDialog(`Message ${fullId(row)}`, content, h("div.buttons", null,
     navigator.clipboard && h("button", { onclick: copy }, "Copy value"),
-    h("button", { onclick: () => save(search, [row], `message-${fullId(row)}`) }, "Save"),
+    h("button", { onclick: () => save(() => [row], `message-${fullId(row)}`) }, "Save"),
     h("button", { autofocus: true, onclick: () => dialog.close() }, "Close")));
   try {
-    const whole = await search.whole(row);
+    const whole = await wholeMessage(row);
     if (!whole) throw new Error("The message is no longer stored.");
-    render(content, details(whole));
+    render(content, details((row = whole)));
   } catch (error) {
     content.prepend(h("p.problem", null, error.message));
   }
@@ -196,7 +218,7 @@ function details(row) {
       ["Key", row.keyText],
       ...row.properties.map(([name, value]) => [h("code", null, name), value]),
       ["Schema", row.schema],
-      ["Size", [bytes(row.size), row.shown < row.size && `, of which the first ${bytes(row.shown)} are shown`]],
+      ["Size", [bytes(row.size), row.chunks && ` in ${count(row.chunks)} chunks`, row.isCut && "; only the beginning is shown"]],
     ]),
     row.problem && h("p.warning", null, sentence(row.problem)),
     row.hex ? h("pre.hex", null, row.hex()) : h("pre", null, indent(row.summary)),

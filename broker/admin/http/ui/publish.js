@@ -1,38 +1,32 @@
 // Publishes a test message by Pulsar's REST API, with the schema that the topic has.
 
 import { announce, strong } from "./actions.js";
-import { absentIf, get, request, topicPath } from "./api.js";
-import { sampleOf } from "./avro.js";
+import { absentIf, get, request, schemaPath, topicPath } from "./api.js";
 import { confirm, field, textField, toast } from "./dialog.js";
 import { h } from "./dom.js";
+import { indent } from "./payload.js";
 import { loadSchema } from "./schemas.js";
 
-const MILLISECONDS = "milliseconds since 1970";
+const MOMENT = "as in 2030-05-17T12:00:00Z";
 const FORMS = {
-  AVRO: "in Avro's JSON encoding",
+  AVRO: "as JSON",
   JSON: "as JSON",
+  PROTOBUF: "as JSON",
+  PROTOBUF_NATIVE: "as JSON",
   BOOLEAN: "true or false",
-  DATE: MILLISECONDS,
-  TIME: MILLISECONDS,
-  TIMESTAMP: MILLISECONDS,
-  INSTANT: "as in 2030-05-17T12:00:00Z",
+  DATE: MOMENT,
+  TIME: MOMENT,
+  TIMESTAMP: MOMENT,
+  INSTANT: MOMENT,
   LOCAL_DATE: "as in 2030-05-17",
   LOCAL_TIME: "as in 12:00:00",
   LOCAL_DATE_TIME: "as in 2030-05-17T12:00:00",
 };
 
-/** The type of the value, and a text to begin with. */
-function template(schema) {
-  const isPair = schema?.type === "KEY_VALUE";
-  const type = isPair ? schema.properties["value.schema.type"] : schema?.type;
-  if (type !== "AVRO" && type !== "JSON") return { type };
-  try {
-    const definition = JSON.parse(schema.data);
-    return { type, sample: JSON.stringify(sampleOf(isPair ? definition.value : definition, type === "AVRO"), null, 2) };
-  } catch {
-    // A definition may have comments, which the browser cannot read.
-    return { type };
-  }
+/** The latest schema, with the `valueType` and a `sample` to begin with; null if there is none. */
+async function describeSchema(topic) {
+  const schema = await loadSchema(topic);
+  return schema && { ...schema, ...await get(`${schemaPath(topic)}/fields`, { version: schema.version }) };
 }
 
 /** The partition that the Java client chooses for a key by default: by `String.hashCode`, without its sign. */
@@ -44,15 +38,16 @@ function partitionOf(key, partitions) {
 function parseProperties(text) {
   return Object.fromEntries(text.split(/\r?\n/).filter((line) => line.trim()).map((line) => {
     const [, name, value] = /^([^=]+)=(.*)$/s.exec(line) ?? [];
-    if (!name) throw new Error(`A property is written name=value, but this line is “${line}”.`);
-    return [name, value];
+    if (!name?.trim()) throw new Error(`A property is written name=value, but this line is “${line}”.`);
+    return [name.trim(), value.trim()];
   }));
 }
 
 async function send({ full, partitions }, schema, { key, partition, payload, properties }) {
+  key = key.trim();
   const message = { payload, key: key || undefined, properties: parseProperties(properties) };
   // By default the request would give the topic the schema STRING, and so lock out producers with any other.
-  const body = { messages: [message], schemaVersion: schema?.version, schemaless: !schema };
+  const body = { messages: [message], schemaVersion: schema?.version, schemaless: !schema, asShown: true };
   const index = partitions > 0 ? Number(partition || partitionOf(key, partitions)) : null;
   const path = topicPath(full) + (index === null ? "" : `/partitions/${index}`);
   const response = await request(path, { method: "POST", base: "topics", body });
@@ -66,13 +61,13 @@ async function send({ full, partitions }, schema, { key, partition, payload, pro
 export function publish(topic) {
   // A role that may only produce cannot list subscriptions.
   const subscriptions = get(`${topicPath(topic.full)}/subscriptions`).catch(absentIf(401, 403));
-  Promise.all([loadSchema(topic.full), subscriptions])
+  Promise.all([describeSchema(topic.full), subscriptions])
     .then((loaded) => ask(topic, ...loaded), (error) => toast(error.message));
 }
 
 function ask(topic, schema, subscriptions) {
   const { full, partitions } = topic;
-  const { type, sample = "" } = template(schema);
+  const [type, sample] = [schema?.valueType ?? schema?.type, indent(schema?.sample ?? "")];
   const form = schema ? `${FORMS[type] ?? type}; schema version ${schema.version}` : "text";
   return confirm({
     title: "Publish a message",

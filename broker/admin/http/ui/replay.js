@@ -48,7 +48,7 @@ async function send(path, { limit, ...chosen }, planned, progress) {
   }
 }
 
-/** Replays the backlog of a subscription, or those `ids` in it. */
+/** Replays the backlog of a subscription, or those `ids` in it. Resolves to true if all that was planned has been sent. */
 export async function replay({ full }, { name }, ids) {
   const [path, reading] = [subscriptionPath(full, name), new AbortController()];
   const waiting = notice(h("p", { role: "status" }, "Reading the letters…"));
@@ -63,7 +63,8 @@ export async function replay({ full }, { name }, ids) {
     h("code", null, "vela-client replay"), " takes all.");
   if (!targets.length) return notice(h("p", null, "Found nothing to send in the backlog of ", strong(name), "."), staying(left), rest);
   const [planned, progress] = [sum(targets, "letters"), h("p.note", { role: "status" })];
-  confirm({
+  let isComplete = false;
+  await confirm({
     title: TITLE,
     text: ["The letters leave the backlog of ", strong(name), ". Every subscription below receives them, even one that ",
       "has processed them before."],
@@ -74,9 +75,11 @@ export async function replay({ full }, { name }, ids) {
       const done = await send(path, { ids, limit, topics: targets.map(({ topic }) => topic) }, planned, progress)
         .finally(() => (progress.textContent = ""));
       announce(`Replayed ${letters(done.total)}`);
-      if (done.total < planned) notice(h("p", null, `Replayed ${count(done.total)} of ${letters(planned)}.`), staying(done.left));
+      isComplete = done.total >= planned;
+      if (!isComplete) notice(h("p", null, `Replayed ${count(done.total)} of ${letters(planned)}.`), staying(done.left));
     },
   });
+  return isComplete;
 }
 
 /** The same, if the subscription has yet to be chosen among `names`. */

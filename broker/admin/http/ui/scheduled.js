@@ -1,14 +1,16 @@
 // The delayed messages of one subscription: how many fall due when, and the next ones.
 
-import { change, strong } from "./actions.js";
 import { get, subscriptionPath, topicPath } from "./api.js";
-import { confirm, menu, toast } from "./dialog.js";
+import { cancelButton } from "./cancel.js";
+import { menu } from "./dialog.js";
 import { h } from "./dom.js";
 import { count, duration, parseTopic, sum, time } from "./format.js";
-import { showMessage } from "./messages.js";
-import { Search } from "./search.js";
-import { card, empty, href, meter, rowButton, table } from "./widgets.js";
+import { contentColumns } from "./messages.js";
+import { messageById } from "./search.js";
+import { card, empty, href, meter, table } from "./widgets.js";
 
+/** Bytes of a value that are fetched for its row. */
+const PREVIEW_BYTES = 1024;
 /** The seconds from now at which each span ends. */
 const SPANS = new Map([
   [60, "Within a minute"],
@@ -24,20 +26,24 @@ export function scheduled(topic, parameters) {
     const names = await get(`${topicPath(topic.full)}/subscriptions`, {}, signal);
     const name = parameters.subscription ?? names[0];
     const query = { within: [...SPANS.keys()] };
-    return { names, name, ahead: name && await get(`${subscriptionPath(topic.full, name)}/scheduled`, query, signal) };
+    const ahead = name && await get(`${subscriptionPath(topic.full, name)}/scheduled`, query, signal);
+    const fetch = (entry) => messageById(entry.topic, entry.id, { maxBytes: PREVIEW_BYTES, signal });
+    return { names, name, ahead, rows: (await Promise.all(ahead?.next.map(fetch) ?? [])).filter(Boolean) };
   }
 
-  function draw({ names, name, ahead }) {
+  function draw({ names, name, ahead, rows }) {
     if (!ahead) return card("Falling due", null, empty("No subscriptions."));
     const onchange = ({ target }) => {
       location.hash = href("topic", { name: topic.full, tab: "scheduled", subscription: target.value });
     };
+    const all = href("topic", { name: topic.full, tab: "messages", subscription: name, scheduled: "on", order: "oldest" });
     return [
       h("div.card.filters.single", { onchange, "data-key": name },
         menu("Subscription", "subscription", names.map((each) => [each, each]), name),
         h("button", { onclick: () => dispatchEvent(new Event("changed")) }, "Count again")),
       spansCard(ahead),
-      ahead.next.length > 0 && card("Next", null, table(nextColumns(topic, name, ahead.now), ahead.next)),
+      rows.length > 0 && card("Next", h("a", { href: all }, "List and search all"),
+        h("div.messages", null, table(nextColumns(topic, name, ahead.now), rows))),
     ];
   }
 
@@ -63,29 +69,6 @@ const nextColumns = (topic, subscription, now) => [
   { label: "Deliver at", text: true, cell: (row) => time(row.deliverAt) },
   { label: "In", text: true, cell: (row) => duration(Math.max(0, row.deliverAt - now)) },
   topic.partitions > 0 && { label: "Partition", cell: (row) => parseTopic(row.topic).partition },
-  { label: "Message ID", text: true, cell: (row) => h("button.link", { onclick: () => open(topic, row) }, row.id) },
-  { label: "Actions", cell: (row) => h("div.buttons", null, rowButton("Cancel", row.id, () => cancel(subscription, row))) },
+  ...contentColumns(),
+  { label: "Actions", cell: (row) => h("div.buttons", null, cancelButton(subscription, row)) },
 ].filter(Boolean);
-
-async function open({ full }, { topic, id }) {
-  const search = new Search(full, {});
-  try {
-    const message = await search.byId(topic, id);
-    if (!message) throw new Error("The message is no longer stored.");
-    showMessage(message, search);
-  } catch (error) {
-    toast(error.message);
-  }
-}
-
-const cancel = (subscription, { topic, id, deliverAt }) => confirm({
-  title: "Cancel scheduled message",
-  text: ["Subscription ", strong(subscription), " will not receive entry ", strong(id), ", unless it has it by now. ",
-    `It is due at ${time(deliverAt)}. Other subscriptions keep it. A batch is cancelled as a whole.`],
-  verb: "Do not deliver",
-  danger: true,
-  run() {
-    const [ledgerId, entryId] = id.split(":");
-    return change("POST", `${subscriptionPath(topic, subscription)}/skipByMessageIds`, [{ ledgerId, entryId }], `Cancelled ${id}`);
-  },
-});

@@ -1,8 +1,7 @@
 // One search for messages, which can go on into the past or follow new ones. It needs no subscription.
 
 import { get, request, subscriptionPath, topicPath } from "./api.js";
-import { decodeMessage, isStoredAsText } from "./payload.js";
-import { schemaLoader } from "./schemas.js";
+import { present } from "./payload.js";
 import { isWatched } from "./session.js";
 
 /** Messages that are kept while following, and their characters. Older ones are dropped. */
@@ -22,12 +21,29 @@ async function post(path, body, signal) {
   return response.json();
 }
 
+function toRow(message) {
+  const row = { ...message, ...present(message) };
+  return { ...row, characters: JSON.stringify(row).length };
+}
+
+/** The message with an id in one partition, or the first of its batch; null if it is no longer stored. */
+export async function messageById(topic, id, { maxBytes, signal } = {}) {
+  const { messages: [message] } = await post(topicPath(topic), { id, maxBytes, maxMessages: 1 }, signal);
+  return message ? toRow(message) : null;
+}
+
+/** A row with as much of its value as the broker gives; null if the message is no longer stored. */
+export const wholeMessage = async (row, maxBytes) => (row.truncated ? messageById(row.topic, fullId(row), { maxBytes }) : row);
+
 /** The body of a search. A filter `name=value` asks for that value of the property, and `name` for any. */
-function searchBody({ key, property, selector, text, from, to, order }) {
+function searchBody({ key, property, selector, text, from, to, order, late, scheduled }) {
   const [, name, propertyValue] = /^([^=]+)(?:=(.*))?$/s.exec(property ?? "") ?? [];
   // An address has times in UTC, so that it means the same to everybody.
   const [start, end] = [from, to].map((each) => (each ? Math.max(0, Date.parse(each)) : undefined));
-  return { key, property: name, propertyValue, selector, text, from: start, to: end, order };
+  return {
+    key, property: name?.trim(), propertyValue: propertyValue?.trim(), selector, text, from: start, to: end, order,
+    late: Boolean(late), scheduled: Boolean(scheduled),
+  };
 }
 
 export class Search {
@@ -39,19 +55,18 @@ export class Search {
   arrived = 0;
   /** "searching", "following" or null. */
   activity = null;
-  #topic; #filter; #path; #schemaOf; #changed; #running;
+  #topic; #filter; #path; #changed; #running;
   /** Where new messages begin in each partition. */
   #end;
 
   constructor(topic, filter, changed) {
     const source = filter.partition ? `${topic}-partition-${filter.partition}` : topic;
     this.#path = filter.subscription ? subscriptionPath(source, filter.subscription) : topicPath(source);
-    [this.#topic, this.#filter, this.#changed, this.#schemaOf] = [topic, filter, changed, schemaLoader(topic)];
+    [this.#topic, this.#filter, this.#changed] = [topic, filter, changed];
   }
 
   /** Loads the first rows. A refusal becomes the `problem`. */
   async begin(signal) {
-    this.isBinary = !isStoredAsText(await this.#schemaOf({ schemaVersion: null }));
     await this.#step(signal).catch((error) => {
       if (![400, 404, 409, 412].includes(error.status)) throw error;
       this.problem = error.message;
@@ -96,15 +111,15 @@ export class Search {
     this.activity = this.problem = null;
   }
 
-  /** A row with as much of its payload as the broker gives; null if the message is no longer stored. */
-  async whole(row) {
-    return row.fetched === row.size ? row : this.byId(row.topic, fullId(row));
-  }
-
-  /** Likewise for an id in one partition. */
-  async byId(topic, id) {
-    const { messages: [message] } = await post(topicPath(topic), { id });
-    return message ? this.#decode(message) : null;
+  /** The rows so far, and then the other matches, which are not kept. A live list has only its rows. */
+  async *all(signal) {
+    let next = this.activity === "following" ? null : this.next;
+    yield* this.rows;
+    while (next) {
+      const { messages, ...answer } = await post(this.#path, { ...searchBody(this.#filter), next, bulk: true }, signal);
+      next = answer.next;
+      yield* messages;
+    }
   }
 
   async #run(activity, work) {
@@ -117,25 +132,17 @@ export class Search {
     this.#changed();
   }
 
-  async #decode(message) {
-    const row = { ...message, ...decodeMessage(message, await this.#schemaOf(message)) };
-    return { ...row, characters: JSON.stringify(row).length };
-  }
-
-  /** The broker finds text in stored bytes. What only a schema turns into text is searched here. */
   async #read(more, signal) {
-    const text = this.isBinary && !this.#filter.raw && this.#filter.text;
-    const body = { ...searchBody(this.#filter), ...more, ...(text && { text: undefined, bulk: true }) };
-    const { messages, ...answer } = await post(this.#path, body, signal);
-    const rows = await Promise.all(messages.map((message) => this.#decode(message)));
+    const { messages, ...answer } = await post(this.#path, { ...searchBody(this.#filter), ...more }, signal);
     signal.throwIfAborted();
     this.searched += answer.entriesSearched;
-    return { ...answer, rows: text ? rows.filter((row) => row.contains(text)) : rows };
+    return { ...answer, rows: messages.map(toRow) };
   }
 
   async #step(signal) {
-    const { rows, next, end, entriesLeft, mayBeAcknowledged } = await this.#read({ next: this.next }, signal);
+    const { rows, next, end, entriesLeft, entriesLater, mayBeAcknowledged } = await this.#read({ next: this.next }, signal);
     this.#end ??= end;
+    this.entriesLater ??= entriesLater;
     Object.assign(this, { rows: [...this.rows, ...rows], next, entriesLeft, mayBeAcknowledged });
   }
 
