@@ -211,15 +211,15 @@ fn compatible_within(
         SchemaType::KeyValue if depth < MAX_NESTING => {
             let (old_key, old_value) = split(old)?;
             let (new_key, new_value) = split(new)?;
-            compatible_within(&old_key, &new_key, None, strategy, depth + 1, comparison)?;
-            compatible_within(
-                &old_value,
-                &new_value,
-                None,
-                strategy,
-                depth + 1,
-                comparison,
-            )
+            let parts = [("key", old_key, new_key), ("value", old_value, new_value)];
+            parts.iter().try_for_each(|(part, old, new)| {
+                match compatible_within(old, new, None, strategy, depth + 1, comparison) {
+                    Err(SchemaError::Incompatible(reason)) => {
+                        refuse(format!("In the {part} of the KEY_VALUE schema: {reason}"))
+                    }
+                    outcome => outcome,
+                }
+            })
         }
         _ => Ok(()),
     }

@@ -93,10 +93,10 @@ pub fn can_read_within(
         check_defaults: comparison.check_defaults,
         problem: None,
     };
-    let mut open = vec![(writer.root, reader.root)];
+    let mut open = vec![(writer.root, reader.root, None)];
     let mut fits = true;
-    while fits && let Some((w, r)) = open.pop() {
-        fits = resolver.resolves(w, r, &mut open);
+    while fits && let Some(pair) = open.pop() {
+        fits = resolver.resolves(pair, &mut open);
     }
     comparison.left = resolver.left;
     if fits {
@@ -108,7 +108,10 @@ pub fn can_read_within(
     ))
 }
 
-impl AvroSchemaResolver<'_> {
+/// A writer's and a reader's type, with the names of the field and the record that they belong to.
+type TypePair<'a> = (usize, usize, Option<(&'a str, &'a str)>);
+
+impl<'a> AvroSchemaResolver<'a> {
     fn no(&mut self, problem: impl FnOnce() -> String) -> bool {
         if self.problem.is_none() {
             self.problem = Some(problem());
@@ -137,17 +140,22 @@ impl AvroSchemaResolver<'_> {
     }
 
     /// Checks one pair of types, and adds the pairs that it depends on to `open`.
-    fn resolves(&mut self, w: usize, r: usize, open: &mut Vec<(usize, usize)>) -> bool {
+    fn resolves(&mut self, (w, r, field): TypePair<'a>, open: &mut Vec<TypePair<'a>>) -> bool {
         if !self.step(0) {
             return false;
         }
         let (writer, reader) = (self.writer, self.reader);
         let (wk, rk) = (writer.kind(w), reader.kind(r));
+        let place = || {
+            field.map_or(String::new(), |(name, of)| {
+                format!("in the field {name} of {of}, ")
+            })
+        };
         match (wk, rk) {
             // The unions are equal except perhaps for namespaces, so their branches correspond.
             (AvroTypeKind::Union(_), AvroTypeKind::Union(_)) if self.equivalent(w, r, 0) => true,
             (AvroTypeKind::Union(branches), _) => {
-                open.extend(branches.iter().map(|branch| (*branch, r)));
+                open.extend(branches.iter().map(|branch| (*branch, r, field)));
                 true
             }
             (
@@ -163,25 +171,37 @@ impl AvroSchemaResolver<'_> {
                         format!("the reader's field {missing} of {name} has no default and the writer does not have it")
                     });
                 }
-                open.extend(common(fields, own));
+                let shared = common(fields, own).into_iter();
+                open.extend(shared.map(|(w, r, field)| (w, r, Some((field, name.as_str())))));
                 !self.check_defaults || self.has_valid_defaults(name, fields, own)
             }
             (AvroTypeKind::Array(w), AvroTypeKind::Array(r))
             | (AvroTypeKind::Map(w), AvroTypeKind::Map(r)) => {
-                open.push((*w, *r));
+                open.push((*w, *r, field));
                 true
             }
             (_, AvroTypeKind::Union(branches)) => match self.branch(w, branches, 0) {
                 Some(branch) => {
-                    open.push((w, branch));
+                    open.push((w, branch, field));
                     true
                 }
-                None => {
-                    self.no(|| format!("no branch of the reader's union takes {}", describe(wk)))
-                }
+                None => self.no(|| {
+                    format!(
+                        "{}no branch of the reader's union takes {}",
+                        place(),
+                        describe(wk)
+                    )
+                }),
             },
             _ if simple(wk, rk) => true,
-            _ => self.no(|| format!("{} cannot be read as {}", describe(wk), describe(rk))),
+            _ => self.no(|| {
+                format!(
+                    "{}{} cannot be read as {}",
+                    place(),
+                    describe(wk),
+                    describe(rk)
+                )
+            }),
         }
     }
 
@@ -321,7 +341,7 @@ impl AvroSchemaResolver<'_> {
         let alike = missing_field(wk, rk).is_none()
             && common(fields, own)
                 .into_iter()
-                .all(|(w, r)| self.matches_shallowly(w, r, depth + 1));
+                .all(|(w, r, _)| self.matches_shallowly(w, r, depth + 1));
         self.alike.insert((w, r), alike);
         alike
     }
@@ -342,12 +362,18 @@ impl AvroSchemaResolver<'_> {
     }
 }
 
-/// Returns the writer's and the reader's type of each field that both records have.
-fn common(fields: &[AvroField], own: &[AvroField]) -> Vec<(usize, usize)> {
+/// Returns the writer's and the reader's type, and the name, of each field that both records have.
+fn common<'a>(fields: &'a [AvroField], own: &[AvroField]) -> Vec<(usize, usize, &'a str)> {
     let own: BTreeMap<&str, usize> = own.iter().map(|f| (f.name.as_str(), f.schema)).collect();
     let fields = fields.iter();
     fields
-        .filter_map(|field| Some((field.schema, *own.get(field.name.as_str())?)))
+        .filter_map(|field| {
+            Some((
+                field.schema,
+                *own.get(field.name.as_str())?,
+                field.name.as_str(),
+            ))
+        })
         .collect()
 }
 
