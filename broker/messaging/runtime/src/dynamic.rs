@@ -191,7 +191,7 @@ impl SettingsListener for RuntimeSettingsListener {
 }
 
 /// Returns the broker's memory limit in bytes, or 0 if it is unknown.
-fn memory_limit(settings: &Settings) -> u64 {
+pub(super) fn memory_limit(settings: &Settings) -> u64 {
     match settings.memory_limit {
         0 => capacity::memory(),
         given => given.saturating_mul(1 << 20),

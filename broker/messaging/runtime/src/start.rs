@@ -5,7 +5,7 @@ use super::cluster::{self, LocalClusterNodeHandle};
 use super::connection_limits::ConnectionLimitConfig;
 use super::cores::{CpuCoreThreads, CpuCoresConfig};
 use super::disk::CpuCoreSetupInputs;
-use super::dynamic::DynamicSettingsStore;
+use super::dynamic::{DynamicSettingsStore, memory_limit};
 use super::error::StartError;
 use super::listen::{self, BinaryProtocolListener, ConnectionAcceptor};
 use super::memory::SharedInboundMemoryState;
@@ -92,6 +92,7 @@ pub fn serve(
     let replication = replication::start(broker, clusters_changed);
     ready.store(true, Ordering::Release);
     announce(&addresses);
+    log_version(commit, &dynamic.settings());
     source.log_ready(cores, shards, epoch, &addresses);
 
     let accepted = accept(acceptor, &listeners, &dynamic, shards, &stop);
@@ -107,6 +108,21 @@ pub fn serve(
         tracing::info!("stopped");
     }
     Ok(clean && accepted)
+}
+
+/// Logs the build, and the memory limit that the settings and the machine give.
+fn log_version(commit: &str, settings: &Settings) {
+    let (version, commit) = (
+        env!("CARGO_PKG_VERSION"),
+        Some(commit).filter(|it| !it.is_empty()),
+    );
+    match memory_limit(settings) >> 20 {
+        0 => tracing::info!(commit, "Vela {version} runs without a memory limit"),
+        mib => tracing::info!(
+            commit,
+            "Vela {version} runs with a memory limit of {mib} MiB"
+        ),
+    }
 }
 
 /// Accepts connections until a stop signal arrives. Returns false if accepting failed.
