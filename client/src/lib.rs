@@ -18,6 +18,8 @@ mod builder;
 pub mod cli;
 mod client;
 mod consumer;
+#[doc(hidden)]
+pub mod context;
 pub mod core;
 mod dead_letter;
 mod driver;
@@ -32,6 +34,8 @@ mod net;
 mod part;
 mod partitioned;
 mod pattern;
+#[doc(hidden)]
+pub mod ports;
 mod producer;
 mod producer_builder;
 mod queue;

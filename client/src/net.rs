@@ -109,10 +109,16 @@ pub(crate) async fn run(
     wakers: Arc<ConnectionTaskSignals>,
 ) {
     let connecting = tokio::time::timeout(shared.connection_timeout, connect(&shared, &url));
-    let mut expects_tls = false;
+    let mut refusal = None;
     let why = match connecting.await {
         Err(_) => format!("{url}: no connection within connection_timeout"),
         Ok(Err(Error::Connection(why))) => format!("{url}: {why}"),
+        Ok(Err(Error::Tls(why))) if !why.to_lowercase().contains("certificate") => {
+            format!(
+                "{url}: TLS: {why}; check the address: {}",
+                crate::ports::BINARY
+            )
+        }
         Ok(Err(error)) => format!("{url}: {error}"),
         Ok(Ok((reader, writer))) => {
             tracing::debug!(url, "connected");
@@ -129,7 +135,17 @@ pub(crate) async fn run(
             };
             wakers.close();
             drop(writing.await);
-            expects_tls = matches!(end, Err(Error::Tls(_)));
+            refusal = match &end {
+                Err(Error::Tls(why)) => Some(Error::Tls(format!("{url}: {why}"))),
+                Err(Error::Config {
+                    setting, reason, ..
+                }) => Some(Error::Config {
+                    setting,
+                    value: url.clone(),
+                    reason: reason.clone(),
+                }),
+                _ => None,
+            };
             match end {
                 Ok(()) => format!("{url}: closed by the broker"),
                 Err(Error::Connection(why) | Error::Tls(why)) => format!("{url}: {why}"),
@@ -140,11 +156,9 @@ pub(crate) async fn run(
     tracing::debug!(%why, "connection ended");
     shared.with(|inner, now| {
         inner.forget_conn(conn);
-        match expects_tls {
-            true => inner
-                .machine
-                .connection_refused(now, conn, &Error::Tls(why)),
-            false => inner.machine.connection_lost(now, conn, why),
+        match refusal {
+            Some(error) => inner.machine.connection_refused(now, conn, &error),
+            None => inner.machine.connection_lost(now, conn, why),
         }
     });
     if (shared.provided.as_ref()).is_some_and(|provided| provided.other(&url).is_none()) {
@@ -186,6 +200,24 @@ pub(crate) async fn open(
     Ok((Box::new(reader), Box::new(writer)))
 }
 
+/// Fails if the first bytes from a port show that it serves another protocol.
+fn check_protocol(start: &[u8]) -> Result<()> {
+    if start.starts_with(&TLS_ALERT) {
+        return Err(Error::Tls(format!(
+            "this port expects TLS; write the URL with pulsar+ssl://; {}",
+            crate::ports::BINARY
+        )));
+    }
+    if start.starts_with(b"HTTP") {
+        return Err(Error::Config {
+            setting: "service_url",
+            value: String::new(),
+            reason: format!("this is a web port; {}", crate::ports::BINARY),
+        });
+    }
+    Ok(())
+}
+
 async fn read(shared: &Arc<ClientDriver>, conn: ConnKey, mut reader: BoxedReadHalf) -> Result<()> {
     let fault = |error: io::Error| Error::Connection(error.to_string());
     let mut decoder = FrameDecoder::new(MAX_FRAME);
@@ -205,14 +237,8 @@ async fn read(shared: &Arc<ClientDriver>, conn: ConnKey, mut reader: BoxedReadHa
             if n == 0 {
                 return Ok(());
             }
-            if std::mem::take(&mut first_read)
-                && space
-                    .get(..n)
-                    .is_some_and(|read| read.starts_with(&TLS_ALERT))
-            {
-                return Err(Error::Tls(
-                    "this port expects TLS; write the URL with pulsar+ssl://".into(),
-                ));
+            if std::mem::take(&mut first_read) {
+                check_protocol(space.get(..n).unwrap_or_default())?;
             }
             decoder.push(cumulation.read(n));
         }

@@ -50,6 +50,11 @@ pub enum FrameError {
         "the peer speaks TLS, this side does not: pulsar+ssl:// goes with the broker's TLS port, pulsar:// with its plain one"
     )]
     Tls,
+    /// The size field holds the start of an HTTP request.
+    #[error(
+        "the peer speaks HTTP, but this is the binary port: http:// goes with the broker's web port, 8080 by default"
+    )]
+    Http,
     /// `total_size` is too small to hold a command.
     #[error(
         "frame announces {total_size} bytes, too few for a command: the peer does not speak the Pulsar protocol"
@@ -66,6 +71,22 @@ pub enum FrameError {
         /// The `total_size` field.
         total_size: usize,
     },
+}
+
+impl FrameError {
+    /// Explains a size field beyond `limit`, which may be the start of another protocol.
+    #[cold]
+    fn oversized(size: usize, limit: usize) -> Self {
+        match &(size as u32).to_be_bytes() {
+            // The content type of a TLS alert or handshake record, followed by the major version (RFC 8446, section 5.1).
+            [0x15 | 0x16, 3, ..] => Self::Tls,
+            b"GET " | b"PUT " | b"POST" | b"DELE" | b"HEAD" => Self::Http,
+            _ => Self::TooLarge {
+                frame: size.saturating_add(SIZE_FIELD),
+                limit,
+            },
+        }
+    }
 }
 
 /// One complete frame, which shares the buffer that it was read into.
@@ -461,14 +482,7 @@ impl FrameDecoder {
             u32::from_be_bytes(self.head) as usize
         };
         if size.saturating_add(SIZE_FIELD) > self.max_frame {
-            // The content type of a TLS alert or handshake record, followed by the major version (RFC 8446, section 5.1).
-            if matches!(size >> 16, 0x1503 | 0x1603) {
-                return Err(FrameError::Tls);
-            }
-            return Err(FrameError::TooLarge {
-                frame: size.saturating_add(SIZE_FIELD),
-                limit: self.max_frame,
-            });
+            return Err(FrameError::oversized(size, self.max_frame));
         }
         if size < MIN_TOTAL_SIZE {
             return Err(FrameError::TooSmall { total_size: size });

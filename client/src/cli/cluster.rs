@@ -43,7 +43,8 @@ impl CliClusterClient {
         let uri = admin.parse::<Uri>().unwrap_or_default();
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
             return Err(CliExitError::usage(format!(
-                "the admin URL of the {role} is {admin:?}; expected http://HOST:PORT or https://HOST:PORT"
+                "the admin URL of the {role} is {admin:?}; expected http://HOST:PORT or https://HOST:PORT; {}",
+                crate::ports::WEB
             )));
         }
         Ok(Self {
@@ -207,6 +208,7 @@ impl CliClusterClient {
         let (head, body) = sender
             .send_request(request)
             .await
+            .map_err(|error| format!("{error}; check the address: {}", crate::ports::WEB))
             .map_err(ClusterOperationError::transient)?
             .into_parts();
         let body = Limited::new(body, ANSWER_MAX)

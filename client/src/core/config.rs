@@ -114,7 +114,10 @@ pub fn check_service_url(url: &str) -> Result<()> {
         None => Err(refuse(
             "service_url",
             url,
-            "expected pulsar://host:port or pulsar+ssl://host:port",
+            &format!(
+                "expected pulsar://host:port or pulsar+ssl://host:port; {}",
+                crate::ports::BINARY
+            ),
         )),
     }
 }

@@ -30,7 +30,7 @@ fn frames_that_break_framing() {
     for (name, error) in [
         ("frame-oversize", too_large(MAX_FRAME + 1)),
         ("frame-oversize-most", too_large(u32::MAX as usize + 4)),
-        ("frame-http", too_large(0x4745_5420 + 4)),
+        ("frame-http", FrameError::Http),
         (
             "frame-total-size-zero",
             FrameError::TooSmall { total_size: 0 },
