@@ -6,6 +6,7 @@
 mod allow_settings;
 mod backup;
 mod dry_run;
+mod help;
 pub mod manage;
 mod relocate;
 pub mod repair;
@@ -115,7 +116,7 @@ fn showing(flags: &'static [&'static str]) -> impl FnOnce(Command) -> Command {
 #[must_use]
 pub fn command() -> Command {
     let settings = setting_flags();
-    Command::new("vela")
+    let command = Command::new("vela")
         .version(env!("BUILD_OF_VELA"))
         .about("A message broker that speaks the Apache Pulsar binary protocol")
         .after_help("`vela broker --help` lists all settings by subject, and `vela config` shows their values.")
@@ -164,7 +165,8 @@ pub fn command() -> Command {
         .subcommand(upgrade::command())
         .subcommand(why::command())
         .subcommands(manage::commands())
-        .subcommand(vela_security::authentication::cli::command())
+        .subcommand(vela_security::authentication::cli::command());
+    help::grouped(command)
 }
 
 /// Returns the name and arguments of the subcommand that holds the setting flags. Defaults to
@@ -318,7 +320,7 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(short.contains("--data-dir") && !short.contains("--tls-ciphers"));
-        assert!(short.lines().count() < 70, "{short}");
+        assert!(short.lines().count() < 90, "{short}");
         let long = command()
             .find_subcommand_mut("broker")
             .unwrap()

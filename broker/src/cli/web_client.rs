@@ -3,16 +3,21 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use clap::Args;
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use std::fmt::Display;
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use ureq::Agent;
-use ureq::http::{HeaderValue, Request, StatusCode, Uri, header};
+use ureq::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
+use vela_client::context::{Address, Contexts};
+use vela_client::ports;
 use vela_security::tls::{ClientIdentity, agent, pem, provider};
 
 /// The header that names the authentication method. A broker with `strictAuthMethod` requires it.
@@ -24,6 +29,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum response size in bytes, large enough for the names of millions of topics.
 const ANSWER_BYTES: u64 = 1 << 30;
 
+/// Number of requests that a command may have in flight, and of connections that it keeps open.
+pub(super) const CONNECTIONS: usize = 4;
+
 /// Percent-encodes text for use as a path segment or a query value.
 pub(super) fn encoded(text: &str) -> impl Display {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
@@ -32,7 +40,10 @@ pub(super) fn encoded(text: &str) -> impl Display {
 
 // Does not derive `Debug`, because the struct holds secrets.
 #[derive(Args)]
-pub(super) struct BrokerHttpClient {
+struct ConnectionFlags {
+    /// Use this context of `vela context` instead of the current one
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
     /// The broker's web port: http://HOST:PORT or https://HOST:PORT
     #[arg(long, value_name = "URL", value_parser = web_url)]
     #[arg(env = "PULSAR_WEB_URL", default_value = "http://127.0.0.1:8080")]
@@ -54,14 +65,96 @@ pub(super) struct BrokerHttpClient {
     tls_key_file: Option<String>,
 }
 
-fn web_url(text: &str) -> Result<String, &'static str> {
+impl ConnectionFlags {
+    /// Takes from the context what no flag or environment variable gives.
+    fn complete(mut self, is_url_given: bool) -> Result<Self, String> {
+        let address = Address::Web(is_url_given.then_some(self.admin_url.as_str()));
+        let Some(context) = Contexts::read()?.select(self.context.as_deref(), &[address])? else {
+            return Ok(self);
+        };
+        self.admin_url = context.admin_url.unwrap_or(self.admin_url);
+        self.tls_trust_cert_path = self.tls_trust_cert_path.or(context.tls_trust_cert_path);
+        if self.tls_certificate_file.is_none() {
+            self.tls_certificate_file = context.tls_certificate_file;
+            self.tls_key_file = context.tls_key_file;
+            if self.token.is_none() && self.basic.is_none() {
+                self.token = context.token.map(|it| format!("token:{it}"));
+            }
+        }
+        Ok(self)
+    }
+}
+
+pub(super) struct BrokerHttpClient {
+    flags: ConnectionFlags,
+    agent: OnceLock<Result<Agent, String>>,
+}
+
+impl Args for BrokerHttpClient {
+    fn augment_args(command: Command) -> Command {
+        ConnectionFlags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for BrokerHttpClient {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_url_given = matches.value_source("admin_url") != Some(ValueSource::DefaultValue);
+        let flags = ConnectionFlags::from_arg_matches(matches)?.complete(is_url_given);
+        Ok(Self {
+            flags: flags
+                .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error + "\n"))?,
+            agent: OnceLock::new(),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+pub(super) fn web_url(text: &str) -> Result<String, String> {
     let uri = text.parse::<Uri>().unwrap_or_default();
     match uri.scheme_str() {
         Some("http" | "https") if !text.contains(['@', '?', '#']) => {
             Ok(text.trim_end_matches('/').to_owned())
         }
-        _ => Err("write the web port as http://HOST:PORT or https://HOST:PORT"),
+        _ => Err(format!(
+            "write http://HOST:PORT or https://HOST:PORT; {}",
+            ports::WEB
+        )),
     }
+}
+
+/// Describes a request that got no response, with advice if a wrong port or scheme would explain it.
+fn unanswered(url: &str, error: &ureq::Error) -> String {
+    let text = format!("no answer from {url}: {error}");
+    match error {
+        ureq::Error::Io(_) | ureq::Error::Protocol(_)
+            if !text.to_lowercase().contains("certificate") =>
+        {
+            format!("{text}; check the address: {}", ports::WEB)
+        }
+        _ => text,
+    }
+}
+
+/// Returns the broker's explanation of an error, without the frame that Pulsar puts around some.
+fn reason_in(answer: &Value, status: StatusCode) -> Option<&str> {
+    let page = || {
+        answer
+            .get("message")?
+            .as_str()
+            .filter(|it| Some(*it) != status.canonical_reason())
+    };
+    let reason = answer.get("reason").and_then(Value::as_str);
+    let reason = reason.or_else(|| page().filter(|_| status != StatusCode::UNAUTHORIZED))?;
+    let framed = reason.split_once("---\n\nMessage: ");
+    Some(framed.map_or(reason, |it| it.1.trim_end_matches("\n\nStacktrace:\n\n")))
 }
 
 impl BrokerHttpClient {
@@ -83,13 +176,14 @@ impl BrokerHttpClient {
         query: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Result<Result<Value, String>, String> {
         let query = Vec::from_iter(query.map(|(name, value)| format!("{name}={}", encoded(value))));
-        let (status, body) = self.exchange(
+        let response = self.exchange(
             "GET",
             format!("{path}?{}", query.join("&")).trim_end_matches('?'),
             "",
         )?;
+        let status = response.status();
         let answer = self
-            .accepted(status, body)
+            .accepted(response)
             .map(|it| serde_json::from_slice(&it).unwrap_or_default());
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Ok(answer),
@@ -108,16 +202,16 @@ impl BrokerHttpClient {
     }
 
     pub(super) fn url(&self) -> &str {
-        &self.admin_url
+        &self.flags.admin_url
     }
 
     /// Adds the arguments that make this broker the target of a `vela-client copy`. Secrets are
     /// passed in environment variables, so that they do not appear in the process list.
     pub(super) fn pass_as_target(&self, command: &mut std::process::Command) -> Result<(), String> {
-        command.args(["--to-admin-url", &self.admin_url]);
+        command.args(["--to-admin-url", &self.flags.admin_url]);
         for (flag, variable, value) in [
-            ("--to-token", "TARGET_TOKEN", &self.token),
-            ("--to-basic-auth", "TARGET_BASIC_AUTH", &self.basic),
+            ("--to-token", "TARGET_TOKEN", &self.flags.token),
+            ("--to-basic-auth", "TARGET_BASIC_AUTH", &self.flags.basic),
         ] {
             if let Some(value) = value.as_ref().filter(|it| !it.is_empty()) {
                 command
@@ -126,9 +220,12 @@ impl BrokerHttpClient {
             }
         }
         for (flag, path) in [
-            ("--to-tls-trust-cert-path", &self.tls_trust_cert_path),
-            ("--to-tls-certificate-file", &self.tls_certificate_file),
-            ("--to-tls-key-file", &self.tls_key_file),
+            ("--to-tls-trust-cert-path", &self.flags.tls_trust_cert_path),
+            (
+                "--to-tls-certificate-file",
+                &self.flags.tls_certificate_file,
+            ),
+            ("--to-tls-key-file", &self.flags.tls_key_file),
         ] {
             command.args(path.iter().flat_map(|path| [flag, path]));
         }
@@ -136,16 +233,18 @@ impl BrokerHttpClient {
     }
 
     fn agent(&self) -> Result<Agent, String> {
-        let roots = self.tls_trust_cert_path.as_deref().map(certificates);
+        let roots = self.flags.tls_trust_cert_path.as_deref().map(certificates);
         let roots = roots.transpose()?;
         let files = self
+            .flags
             .tls_certificate_file
             .as_ref()
-            .zip(self.tls_key_file.as_ref());
+            .zip(self.flags.tls_key_file.as_ref());
         let identity = files.map(|(chain, key)| identity(chain, key)).transpose()?;
         // Disable redirects, so that credentials are sent only to the given address.
         let config = Agent::config_builder()
             .max_redirects(0)
+            .max_idle_connections_per_host(CONNECTIONS)
             .timeout_global(Some(TIMEOUT))
             .http_status_as_error(false)
             .accept("application/json, */*");
@@ -154,43 +253,44 @@ impl BrokerHttpClient {
 
     /// Sends a request and returns the body of a successful response.
     pub(super) fn send(&self, method: &str, path: &str, body: &str) -> Result<Vec<u8>, String> {
-        let (status, body) = self.exchange(method, path, body)?;
-        self.accepted(status, body)
+        self.accepted(self.exchange(method, path, body)?)
+    }
+
+    /// Sends a GET request and returns the headers of a successful response.
+    pub(super) fn headers(&self, path: &str) -> Result<HeaderMap, String> {
+        let response = self.exchange("GET", path, "")?;
+        let headers = response.headers().clone();
+        self.accepted(response).map(|_| headers)
     }
 
     /// Sends a GET request and returns the response's JSON, or `None` if the broker responds with
     /// 404.
     pub(super) fn find(&self, path: &str) -> Result<Option<Value>, String> {
-        let (status, body) = self.exchange("GET", path, "")?;
-        if status == StatusCode::NOT_FOUND {
+        let response = self.exchange("GET", path, "")?;
+        if response.status() == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        let body = self.accepted(status, body)?;
+        let body = self.accepted(response)?;
         Ok(Some(serde_json::from_slice(&body).unwrap_or_default()))
     }
 
-    fn exchange(
-        &self,
-        method: &str,
-        path: &str,
-        body: &str,
-    ) -> Result<(StatusCode, Vec<u8>), String> {
-        let url = &self.admin_url;
+    fn exchange(&self, method: &str, path: &str, body: &str) -> Result<Response<Vec<u8>>, String> {
+        let url = &self.flags.admin_url;
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{url}{path}"));
         if let Some(authorization) = self.authorization()? {
             request = request.header(header::AUTHORIZATION, authorization);
             // With a certificate too, the broker may use either.
-            if self.tls_certificate_file.is_none() {
-                let name = self.basic.as_ref().map_or("token", |_| "basic");
+            if self.flags.tls_certificate_file.is_none() {
+                let name = self.flags.basic.as_ref().map_or("token", |_| "basic");
                 request = request.header(AUTH_METHOD, name);
             }
-        } else if self.tls_certificate_file.is_some() {
+        } else if self.flags.tls_certificate_file.is_some() {
             request = request.header(AUTH_METHOD, "tls");
         }
-        let failed = |error| format!("no answer from {url}: {error}");
-        let agent = self.agent()?;
+        let failed = |error| unanswered(url, &error);
+        let agent = self.agent.get_or_init(|| self.agent()).as_ref()?;
         let sent = match method {
             "GET" | "DELETE" if body.is_empty() => request.body(()).map(|it| agent.run(it)),
             _ => request
@@ -207,20 +307,20 @@ impl BrokerHttpClient {
             .limit(ANSWER_BYTES)
             .read_to_vec()
             .map_err(failed)?;
-        Ok((response.status(), body))
+        Ok(response.map(|_| body))
     }
 
     /// Returns the body if the status is a success, or else an error with the broker's reason.
-    fn accepted(&self, status: StatusCode, body: Vec<u8>) -> Result<Vec<u8>, String> {
+    fn accepted(&self, response: Response<Vec<u8>>) -> Result<Vec<u8>, String> {
+        let (status, body) = (response.status(), response.into_body());
         if status.is_success() {
             return Ok(body);
         }
-        let url = &self.admin_url;
+        let url = &self.flags.admin_url;
         let has_credentials =
-            self.authorization()?.is_some() || self.tls_certificate_file.is_some();
+            self.authorization()?.is_some() || self.flags.tls_certificate_file.is_some();
         let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let reason = answer.get("reason").and_then(Value::as_str);
-        match (status, reason) {
+        match (status, reason_in(&answer, status)) {
             (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), reason) => {
                 let advice =
                     "sign in as a super user with --token, --basic-auth or --tls-certificate-file";
@@ -238,7 +338,7 @@ impl BrokerHttpClient {
     }
 
     fn authorization(&self) -> Result<Option<HeaderValue>, String> {
-        let text = match (&self.basic, &self.token) {
+        let text = match (&self.flags.basic, &self.flags.token) {
             (Some(basic), _) => {
                 let pair = Some(secret(basic)?).filter(|pair| pair.contains(':'));
                 format!(
@@ -262,7 +362,7 @@ impl BrokerHttpClient {
 
 /// Resolves a secret given as the text itself, or as `file:PATH` or `env:NAME`, which keep the
 /// secret out of the process list.
-fn secret(value: &str) -> Result<String, String> {
+pub(super) fn secret(value: &str) -> Result<String, String> {
     match value.split_once(':') {
         Some(("file", path)) => {
             let path = path.strip_prefix("//").unwrap_or(path);

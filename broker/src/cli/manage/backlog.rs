@@ -4,13 +4,13 @@
 use std::io::{IsTerminal, stdout};
 
 use jiff::Timestamp;
-use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
-use super::change::{PlannedAdminChange, report};
+use super::change::{MessageLoss, PlannedAdminChange, report};
+use super::count::{self, CountedChange, MessageCount};
 use super::names::TopicArg;
-use super::subscriptions::{SubscriptionNameArgs, backlog_state, unacknowledged, unknown_loss};
-use super::topics::{number, of_each_partition, partitions};
+use super::subscriptions::{SubscriptionNameArgs, backlog_state};
+use super::topics::{BARE_STATS, number, of_each_partition, partitions};
 use super::{AdminCommandResult, CliAdminClient, CliOutput};
 use crate::cli::why::printable;
 
@@ -116,12 +116,29 @@ fn skip_oldest(
     Ok(())
 }
 
+/// Counts the messages that [`skip_oldest`] discards.
+fn count_oldest(
+    admin: &CliAdminClient,
+    it: &SubscriptionNameArgs,
+    count: u32,
+) -> AdminCommandResult<MessageCount> {
+    let backlog = |(topic, stats): (TopicArg, Value)| {
+        let own = stats.get("subscriptions")?.get(it.name())?;
+        Some((it.on(topic), number(own, "msgBacklog")))
+    };
+    let all = of_each_partition(admin, &it.topic, BARE_STATS)?.into_iter();
+    count::oldest(
+        admin,
+        &Vec::from_iter(all.filter_map(backlog)),
+        count.into(),
+    )
+}
+
 pub(super) fn skip(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
     count: BacklogSkipCount,
 ) -> AdminCommandResult {
-    let before = it.backlog(admin);
     let single_skips = match count {
         BacklogSkipCount::Oldest(count) if partitions(admin, &it.topic)? > Some(0) => Some(count),
         _ => None,
@@ -131,100 +148,46 @@ pub(super) fn skip(
             "a partitioned topic can skip at most {SINGLE_SKIPS_MAX} entries at once: name a partition, skip `all`, or use `reset`"
         ));
     }
+    let before = it.counted_backlog(admin);
     if single_skips.is_some() && before.clone()?.is_none() {
         return Err(format!("{}: it does not exist", it.subject()));
     }
-    let backlog = before.clone().ok().flatten().unwrap_or(0);
-    let (skipped, route) = match count {
-        BacklogSkipCount::All => (backlog, "/skip_all".to_owned()),
-        BacklogSkipCount::Oldest(count) => (backlog.min(count.into()), format!("/skip/{count}")),
+    let (entries, backlog) = before.clone().ok().flatten().unwrap_or_default();
+    let discarded = match (count, single_skips) {
+        (BacklogSkipCount::Oldest(count), Some(_)) if entries > count.into() => {
+            count_oldest(admin, it, count).unwrap_or(MessageCount::of_unread(count.into()))
+        }
+        (BacklogSkipCount::Oldest(count), None) if entries > count.into() => {
+            count::discarded(admin, &it.path(""), &format!("skip={count}"), count.into())
+        }
+        _ => backlog,
     };
-    let (planned, loss) = match before {
-        Ok(_) => (backlog_state(backlog - skipped), unacknowledged(skipped)),
-        Err(_) => ("a smaller backlog".into(), unknown_loss()),
+    let change = CountedChange {
+        discarded,
+        ..CountedChange::default()
     };
-    let send = || match single_skips {
-        Some(count) => skip_oldest(admin, it, count),
-        None => admin.send("POST", &it.path(&route), None),
+    let (planned, loss) = match (&before, count) {
+        (Err(_), _) => ("a smaller backlog".into(), Some(MessageLoss::unknown())),
+        (Ok(_), BacklogSkipCount::All) => (
+            backlog_state(MessageCount::default()),
+            MessageLoss::unacknowledged(discarded),
+        ),
+        (Ok(_), _) => (
+            backlog_state(backlog.after(&change)),
+            MessageLoss::unacknowledged(discarded),
+        ),
     };
-    let before = before.map(|it| it.map(backlog_state));
+    let send = || match (count, single_skips) {
+        (_, Some(count)) => skip_oldest(admin, it, count),
+        (BacklogSkipCount::Oldest(count), _) => {
+            admin.send("POST", &it.path(&format!("/skip/{count}")), None)
+        }
+        (BacklogSkipCount::All, _) => admin.send("POST", &it.path("/skip_all"), None),
+    };
+    let before = before.map(|it| it.map(|it| backlog_state(it.1)));
     PlannedAdminChange::of_existing(it.subject(), before, Some(planned))
         .discarding(loss)
         .make(admin, send, || it.read_back(admin))
-}
-
-/// The predicted effect of resetting a subscription's cursor.
-#[derive(Default)]
-struct CursorResetPreview {
-    /// Number of entries from the new position to the end of the topic.
-    backlog: u64,
-    /// Number of entries between the first unacknowledged entry and the new position.
-    passed: u64,
-    /// True if some of the skipped entries may already be acknowledged.
-    has_holes: bool,
-}
-
-/// Returns the number of stored entries from the given position onward, according to
-/// `internalStats`.
-fn entries_from(stats: &Value, (ledger, entry): (i64, i64)) -> u64 {
-    let ledgers = stats.get("ledgers").and_then(Value::as_array);
-    let mut sum = 0_u64;
-    for (age, each) in ledgers.into_iter().flatten().rev().enumerate() {
-        // The ledger list reports the open ledger as empty, so use `currentLedgerEntries` for it.
-        let entries = match age {
-            0 => number(stats, "currentLedgerEntries"),
-            _ => number(each, "entries"),
-        };
-        sum = sum.saturating_add(match each.get("ledgerId").and_then(Value::as_i64) {
-            Some(id) if id > ledger => entries,
-            Some(id) if id == ledger => entries.saturating_sub(entry.try_into().unwrap_or(0)),
-            _ => 0,
-        });
-    }
-    // Cap the sum, because the beginning of the first ledger may have been deleted.
-    sum.min(number(stats, "numberOfEntries"))
-}
-
-/// Finds a subscription's cursor in `internalStats`, where cursor names are form-encoded.
-fn cursor<'a>(stats: &'a Value, name: &str) -> Option<&'a Value> {
-    let is_named = |key: &str| percent_decode_str(&key.replace('+', " ")).eq(name.bytes());
-    let mut cursors = stats.get("cursors")?.as_object()?.iter();
-    cursors.find(|(key, _)| is_named(key)).map(|it| it.1)
-}
-
-fn first_unacknowledged(cursor: &Value) -> Option<(i64, i64)> {
-    let mark_delete = cursor.get("markDeletePosition")?.as_str()?;
-    let (ledger, entry) = mark_delete.split_once(':')?;
-    let entry = entry.parse::<i64>().ok()?.checked_add(1)?;
-    Some((ledger.parse().ok()?, entry))
-}
-
-fn forecast(
-    admin: &CliAdminClient,
-    it: &SubscriptionNameArgs,
-    millis: i64,
-) -> AdminCommandResult<CursorResetPreview> {
-    let mut sum = CursorResetPreview::default();
-    for (topic, stats) in of_each_partition(admin, &it.topic, "internalStats")? {
-        // Skip a partition without the subscription. The broker would reject the reset there.
-        let Some(cursor) = cursor(&stats, it.name()) else {
-            continue;
-        };
-        // The `messageid` route uses the same search as a cursor reset, so the prediction is right
-        // even if publish times are not monotonic.
-        let id = admin.get(&format!("{topic}/messageid/{millis}"))?;
-        let part = |name| id.get(name).and_then(Value::as_i64);
-        let target = part("ledgerId").zip(part("entryId"));
-        let (target, first) = target
-            .zip(first_unacknowledged(cursor))
-            .ok_or_else(|| format!("the broker reports no position in {}", topic.name))?;
-        let backlog = entries_from(&stats, target);
-        let passed = entries_from(&stats, first).saturating_sub(backlog);
-        sum.backlog += backlog;
-        sum.passed += passed;
-        sum.has_holes |= passed > 0 && number(cursor, "totalNonContiguousDeletedMessagesRange") > 0;
-    }
-    Ok(sum)
 }
 
 pub(super) fn reset(
@@ -233,21 +196,32 @@ pub(super) fn reset(
     time: Timestamp,
 ) -> AdminCommandResult {
     let millis = time.as_millisecond().max(0);
-    let before = it.backlog(admin).map(|it| it.map(backlog_state));
-    let (planned, loss) = match forecast(admin, it, millis) {
-        Ok(found) => {
-            let bound = if found.has_holes { "up to " } else { "" };
-            let loss = unacknowledged(found.passed).map(|it| format!("{bound}{it}"));
-            (backlog_state(found.backlog), loss)
+    let before = it.counted_backlog(admin);
+    let forecast = before.clone().and_then(|before| match before {
+        Some((_, backlog)) => {
+            let change = count::forecast(admin, &it.path(""), &format!("resetTime={millis}"))?;
+            Ok((backlog, change))
         }
+        None => Ok(Default::default()),
+    });
+    let (planned, loss, replayed) = match forecast {
+        Ok((backlog, change)) => (
+            backlog_state(backlog.after(&change)),
+            MessageLoss::unacknowledged(change.discarded),
+            Some(change.replayed),
+        ),
         Err(error) if admin.safeguards.dry_run => return Err(error),
         Err(error) => (
             format!("unknown ({error})"),
-            unknown_loss().filter(|_| millis > 0),
+            (millis > 0).then(MessageLoss::unknown),
+            None,
         ),
     };
     let send = || admin.send("POST", &it.path(&format!("/resetcursor/{millis}")), None);
-    PlannedAdminChange::of_existing(it.subject(), before, Some(planned))
+    let before = before.map(|it| it.map(|it| backlog_state(it.1)));
+    let output = PlannedAdminChange::of_existing(it.subject(), before, Some(planned))
         .discarding(loss)
-        .make(admin, send, || it.read_back(admin))
+        .replaying(replayed)
+        .make(admin, send, || it.read_back(admin))?;
+    Ok(output.with("replayed", replayed.map(MessageCount::json).into()))
 }

@@ -4,22 +4,66 @@
 use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
+use serde_json::{Value, json};
 
-use super::{AdminCommandResult, CliAdminClient, CliOutput};
+use super::count::{MessageCount, Precision};
+use super::{AdminCommandResult, CliOutput};
 use crate::cli::repair::ask;
 use crate::cli::why::printable;
 
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(super) struct ChangeConfirmationArgs {
     /// Report what would change, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
     /// Do not ask for confirmation before discarding messages (only asked on a terminal)
     #[arg(long)]
-    yes: bool,
+    pub(super) yes: bool,
     /// Fail instead of discarding messages
     #[arg(long)]
     pub(super) no_discard: bool,
+    /// Whether `--if-not-exists` or `--if-exists` is set, which only some actions have.
+    #[arg(skip)]
+    pub(super) is_repeatable: bool,
+}
+
+impl AsRef<Self> for ChangeConfirmationArgs {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
+/// The messages that a change discards.
+pub(super) struct MessageLoss {
+    pub(super) text: String,
+    pub(super) count: Option<MessageCount>,
+}
+
+impl MessageLoss {
+    /// The loss of unacknowledged messages, or `None` if there are certainly none.
+    pub(super) fn unacknowledged(count: MessageCount) -> Option<Self> {
+        match (count.messages, count.precision) {
+            (0, Precision::Exact) => None,
+            (0, _) => Some(Self::unknown()),
+            _ => Some(Self {
+                text: count.of("unacknowledged"),
+                count: Some(count),
+            }),
+        }
+    }
+
+    /// The loss of a backlog whose size could not be read.
+    pub(super) fn unknown() -> Self {
+        Self::uncounted("unacknowledged messages")
+    }
+
+    /// The loss of `things` that cannot be counted in advance.
+    pub(super) fn uncounted(things: &str) -> Self {
+        Self {
+            text: format!("an unknown number of {things}"),
+            count: None,
+        }
+    }
 }
 
 /// A human-readable description of a resource's state, or `None` if the resource does not exist.
@@ -48,8 +92,11 @@ pub(super) struct PlannedAdminChange {
     /// for an unreadable topic.
     before: AdminCommandResult<AdminResourceStateText>,
     planned: AdminResourceStateText,
-    /// A description of the messages that the change would discard, if any.
-    loss: Option<String>,
+    loss: Option<MessageLoss>,
+    /// The acknowledged messages that the change delivers again.
+    replayed: Option<MessageCount>,
+    /// Whether the resource already exists for a creation, or is already absent for a deletion.
+    is_moot: bool,
     /// The reason why a dry run expects the broker to reject the change. A real run leaves that
     /// decision to the broker.
     obstacle: Option<String>,
@@ -74,10 +121,14 @@ impl PlannedAdminChange {
         planned: AdminResourceStateText,
     ) -> Self {
         Self {
+            is_moot: before
+                .as_ref()
+                .is_ok_and(|it| it.is_some() == planned.is_some()),
             subject,
             before,
             planned,
             loss: None,
+            replayed: None,
             obstacle: None,
         }
     }
@@ -109,24 +160,72 @@ impl PlannedAdminChange {
         self
     }
 
-    pub(super) fn discarding(mut self, loss: Option<String>) -> Self {
+    pub(super) fn discarding(mut self, loss: Option<MessageLoss>) -> Self {
         self.loss = loss;
         self
     }
 
-    fn transition(&self, after: &str) -> String {
-        let before = match &self.before {
+    pub(super) fn replaying(mut self, count: Option<MessageCount>) -> Self {
+        self.replayed = count.filter(|it| it.messages > 0);
+        self
+    }
+
+    /// Says whether `--if-not-exists` or `--if-exists` skips the change, for a resource whose states
+    /// do not show whether it exists.
+    pub(super) fn moot_if(mut self, condition: bool) -> Self {
+        self.is_moot = condition;
+        self
+    }
+
+    fn describe_before(&self) -> String {
+        match &self.before {
             Ok(state) => describe(state).to_owned(),
             Err(error) => format!("unknown ({error})"),
-        };
-        format!("{}: {before} -> {after}", self.subject)
+        }
+    }
+
+    /// Reports the transition to `after`, and its effect on messages with the two given verbs.
+    fn report(&self, after: &AdminResourceStateText, [discards, delivers]: [&str; 2]) {
+        let (subject, before) = (&self.subject, self.describe_before());
+        report(&format!("{subject}: {before} -> {}", describe(after)));
+        if let Some(loss) = &self.loss {
+            report(&format!("This {discards} {}.", loss.text));
+        }
+        if let Some(count) = self.replayed {
+            report(&format!(
+                "This {delivers} {} again.",
+                count.of("acknowledged")
+            ));
+        }
     }
 
     fn report_plan(&self) {
-        report(&self.transition(describe(&self.planned)));
-        if let Some(loss) = &self.loss {
-            report(&format!("This would discard {loss}."));
-        }
+        self.report(&self.planned, ["would discard", "would deliver"]);
+    }
+
+    /// Returns the result for `--json`. For people, the report is all the output.
+    fn output(&self, after: &AdminResourceStateText, is_changed: bool) -> CliOutput {
+        let discarded = match &self.loss {
+            None => MessageCount::default().json(),
+            Some(MessageLoss {
+                count: Some(count), ..
+            }) => count.json(),
+            Some(_) => json!({ "messages": Value::Null, "precision": "unknown" }),
+        };
+        let json = json!({
+            "subject": self.subject, "before": self.describe_before(), "after": describe(after),
+            "changed": is_changed, "discarded": discarded,
+        });
+        CliOutput::Table(json, Vec::new())
+    }
+
+    /// Ends a command that `--if-not-exists` or `--if-exists` skips.
+    pub(super) fn skipped(subject: String, state: AdminResourceStateText) -> CliOutput {
+        report(&match &state {
+            Some(state) => format!("{subject}: it already exists ({state}); nothing was changed."),
+            None => format!("{subject}: it does not exist; nothing was changed."),
+        });
+        Self::new(subject, Ok(state.clone()), None).output(&state, false)
     }
 
     fn dry_run(&self) -> AdminCommandResult<()> {
@@ -156,44 +255,57 @@ impl PlannedAdminChange {
     /// confirmation prevents it, and then reports the state that `read_back` returns.
     pub(super) fn make(
         &self,
-        admin: &CliAdminClient,
+        safeguards: &impl AsRef<ChangeConfirmationArgs>,
         send: impl FnOnce() -> AdminCommandResult<()>,
         read_back: impl FnOnce() -> AdminCommandResult<ResourceStateAfterChange>,
     ) -> AdminCommandResult {
-        let safeguards = &admin.safeguards;
+        let safeguards = safeguards.as_ref();
+        let skipped = |state: AdminResourceStateText| Self::skipped(self.subject.clone(), state);
+        if safeguards.is_repeatable && self.is_moot {
+            return self.before.clone().map(skipped);
+        }
         if let Some(loss) = self.loss.as_ref().filter(|_| safeguards.no_discard) {
             return Err(format!(
-                "nothing was changed: this would discard {loss}, and --no-discard is set"
+                "nothing was changed: this would discard {}, and --no-discard is set",
+                loss.text
             ));
         }
         if safeguards.dry_run {
-            return self.dry_run().map(|()| CliOutput::NOTHING);
+            return self.dry_run().map(|()| self.output(&self.planned, false));
         }
         if self.loss.is_some() && !safeguards.yes {
             self.confirm()?;
         }
-        send()?;
+        if let Err(error) = send() {
+            // Another script may have made the same change since the state was read.
+            let found = safeguards
+                .is_repeatable
+                .then(read_back)
+                .and_then(Result::ok);
+            let found = found.filter(|it| it.failure.is_none());
+            let found = found.filter(|it| it.state.is_some() == self.planned.is_some());
+            return found.map(|it| skipped(it.state)).ok_or(error);
+        }
         // The broker has confirmed the change, so a failed read-back must not look like a failed
         // change to a script.
         let found = read_back().unwrap_or_else(|error| {
             Some(format!("changed, but could not be read back ({error})")).into()
         });
-        report(&self.transition(describe(&found.state)));
-        if let Some(loss) = &self.loss {
-            report(&format!("This discards {loss}."));
-        }
-        found.failure.map_or(Ok(CliOutput::NOTHING), Err)
+        self.report(&found.state, ["discards", "delivers"]);
+        found
+            .failure
+            .map_or(Ok(self.output(&found.state, true)), Err)
     }
 
     /// Like [`Self::make`], but treats the change as failed unless `read` returns the planned
     /// state.
     pub(super) fn make_exactly(
         &self,
-        admin: &CliAdminClient,
+        safeguards: &impl AsRef<ChangeConfirmationArgs>,
         send: impl FnOnce() -> AdminCommandResult<()>,
         read: impl FnOnce() -> AdminCommandResult<AdminResourceStateText>,
     ) -> AdminCommandResult {
-        self.make(admin, send, || {
+        self.make(safeguards, send, || {
             let state = read()?;
             let failure = (state != self.planned).then(|| {
                 let (found, planned) = (describe(&state), describe(&self.planned));

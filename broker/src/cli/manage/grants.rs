@@ -45,11 +45,14 @@ fn replace(
     let method = if actions.is_some() { "POST" } else { "DELETE" };
     let send = || admin.send(method, &format!("{target}/permissions/{role}"), actions);
     let subject = format!("Grant of role {} on {}", role.0, target.subject());
+    if admin.safeguards.is_repeatable && planned.is_none() && !target.exists(admin)? {
+        return Ok(PlannedAdminChange::skipped(subject, None));
+    }
     let before = read_own();
     let is_missing = planned.is_none() && matches!(before, Ok(None));
     let output = PlannedAdminChange::new(subject, before, planned.clone())
         .make_exactly(admin, send, read_own)?;
-    if is_missing {
+    if is_missing && !admin.safeguards.is_repeatable {
         report("The role had no grant here; `vela grants list` shows the roles.");
     }
     if planned.is_some() && role.0.contains(',') {

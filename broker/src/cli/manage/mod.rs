@@ -2,36 +2,51 @@
 
 mod backlog;
 mod change;
+mod clients;
+mod compaction;
+mod contexts;
+mod count;
 mod grants;
 mod names;
 mod output;
 mod policies;
+mod schemas;
 mod status;
 mod subscriptions;
 mod tenants;
 mod topics;
+mod transactions;
 mod units;
 
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use serde_json::Value;
 use vela_config::DEFINITIONS;
 
 use self::change::ChangeConfirmationArgs;
 pub(super) use self::change::report;
+use self::clients::{ClientKind, ClientsArgs};
+use self::contexts::ContextCommand;
 use self::output::CliOutput;
 use super::web_client::BrokerHttpClient;
 
 type AdminCommandResult<T = CliOutput> = Result<T, String>;
 
 const SAFEGUARDS: &str = "Changes";
+const CONTEXT: &str = "context";
+/// The id of the flags `--if-not-exists` and `--if-exists`.
+const REPEATABLE: &str = "repeatable";
 
 #[derive(Subcommand)]
 enum AdminSubcommand {
     /// Show the state of a running broker or cluster
     Status,
+    /// List consumers with their lag, unacknowledged messages, rates and addresses
+    Consumers(ClientsArgs),
+    /// List producers with their rates and addresses
+    Producers(ClientsArgs),
     /// Manage tenants
     #[command(subcommand)]
     Tenants(tenants::TenantsCommand),
@@ -44,6 +59,12 @@ enum AdminSubcommand {
     /// Manage subscriptions
     #[command(subcommand)]
     Subscriptions(subscriptions::SubscriptionsCommand),
+    /// List, compare, check, upload and delete the versions of a topic's schema
+    #[command(subcommand)]
+    Schemas(schemas::SchemasCommand),
+    /// List and abort transactions
+    #[command(subcommand)]
+    Transactions(transactions::TransactionsCommand),
     /// Manage the permissions of roles on a namespace or a topic
     #[command(subcommand)]
     Grants(grants::GrantsCommand),
@@ -75,6 +96,12 @@ struct CliAdminClient {
     connection: BrokerHttpClient,
 }
 
+impl AsRef<ChangeConfirmationArgs> for CliAdminClient {
+    fn as_ref(&self) -> &ChangeConfirmationArgs {
+        &self.safeguards
+    }
+}
+
 impl CliAdminClient {
     fn get(&self, path: &str) -> AdminCommandResult<Value> {
         self.connection
@@ -93,6 +120,12 @@ impl CliAdminClient {
                 self.connection.url()
             )
         })
+    }
+
+    /// Sends a POST request, and returns the response. See [`Self::send`] if it modifies anything.
+    fn post(&self, path: &str, body: &Value) -> AdminCommandResult<Value> {
+        self.connection
+            .json("POST", &format!("/admin/v2/{path}"), &body.to_string())
     }
 
     /// Sends a modifying request. Must only be called through [`change::PlannedAdminChange::make`],
@@ -135,24 +168,90 @@ fn explained(argument: Arg) -> Arg {
     }
 }
 
+/// Gives an action that creates or deletes the flag with which a script can repeat it.
+fn repeatable(action: Command) -> Command {
+    let is_named =
+        |name| action.get_name() == name || action.get_all_aliases().any(|it| it == name);
+    let (name, help) = if is_named("create") {
+        (
+            "if-not-exists",
+            "Succeed without a change if it already exists",
+        )
+    } else if is_named("delete") {
+        ("if-exists", "Succeed without a change if it does not exist")
+    } else {
+        return action;
+    };
+    action.arg(
+        Arg::new(REPEATABLE)
+            .long(name)
+            .help(help)
+            .action(ArgAction::SetTrue),
+    )
+}
+
 /// Returns the management subcommands. Their connection flags may be given before or after the
 /// action.
 pub(super) fn commands() -> Vec<Command> {
     let common = CliAdminClient::augment_args(Command::new("")).mut_args(|it| it.global(true));
     let all = AdminSubcommand::augment_subcommands(Command::new(""));
-    all.get_subcommands()
-        .map(|it| {
-            let flags = common.get_arguments().map(|flag| {
-                let is_irrelevant =
-                    it.get_name() == "status" && flag.get_help_heading() == Some(SAFEGUARDS);
-                flag.clone().hide(is_irrelevant)
-            });
-            it.clone()
-                .display_order(0)
-                .mut_subcommands(|action| action.mut_args(explained))
-                .args(flags)
-        })
+    let all = all.get_subcommands().map(|it| {
+        let only_reads = matches!(it.get_name(), "status" | "consumers" | "producers");
+        let flags = common.get_arguments().map(|flag| {
+            let is_irrelevant = only_reads && flag.get_help_heading() == Some(SAFEGUARDS);
+            flag.clone().hide(is_irrelevant)
+        });
+        it.clone()
+            .mut_subcommands(|action| action.mut_args(explained))
+            .args(flags)
+    });
+    let context = ContextCommand::augment_args(Command::new(CONTEXT))
+        .about("Save named connections for `vela` and `vela-client`");
+    let all = all.chain([context]);
+    all.map(|it| it.display_order(0).mut_subcommands(repeatable))
         .collect()
+}
+
+/// Writes to standard output. Returns false if nobody reads it any more, as after `head`.
+fn print(bytes: &[u8]) -> AdminCommandResult<bool> {
+    let mut out = std::io::stdout();
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Runs the command `name`, and returns what it prints. `inner` has that command's arguments.
+fn output(name: &str, matches: &ArgMatches, inner: &ArgMatches) -> AdminCommandResult<Vec<u8>> {
+    let action = inner.subcommand().map_or(inner, |it| it.1);
+    let is_repeatable = matches!(action.try_get_one(REPEATABLE), Ok(Some(true)));
+    if name == CONTEXT {
+        let command = ContextCommand::from_arg_matches(inner).unwrap_or_else(|error| error.exit());
+        let json = command.json;
+        return Ok(command.run(is_repeatable)?.render(json));
+    }
+    let mut admin = CliAdminClient::from_arg_matches(inner).unwrap_or_else(|error| error.exit());
+    admin.safeguards.is_repeatable = is_repeatable;
+    let admin = &admin;
+    let output =
+        match AdminSubcommand::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
+            AdminSubcommand::Status => status::run(admin),
+            AdminSubcommand::Consumers(it) => it.run(admin, ClientKind::Consumers),
+            AdminSubcommand::Producers(it) => it.run(admin, ClientKind::Producers),
+            AdminSubcommand::Tenants(it) => it.run(admin),
+            AdminSubcommand::Namespaces(it) => it.run(admin),
+            AdminSubcommand::Topics(it) => it.run(admin),
+            AdminSubcommand::Subscriptions(it) => it.run(admin),
+            AdminSubcommand::Schemas(it) => it.run(admin),
+            AdminSubcommand::Transactions(it) => it.run(admin),
+            AdminSubcommand::Grants(it) => it.run(admin),
+            AdminSubcommand::Policies(it) => it.run(admin),
+            AdminSubcommand::Api { method, path, data } => {
+                admin.call(&method.to_uppercase(), &path, &data.unwrap_or_default())
+            }
+        };
+    Ok(output?.render(admin.json))
 }
 
 /// Runs the subcommand if it is a management command. Returns `None` otherwise.
@@ -160,37 +259,18 @@ pub(super) fn commands() -> Vec<Command> {
 pub fn run(matches: &ArgMatches) -> Option<ExitCode> {
     let (name, inner) = matches
         .subcommand()
-        .filter(|it| AdminSubcommand::has_subcommand(it.0))?;
+        .filter(|it| it.0 == CONTEXT || AdminSubcommand::has_subcommand(it.0))?;
     if matches.contains_id("conf") || DEFINITIONS.iter().any(|it| matches.contains_id(it.name)) {
         eprintln!("vela {name}: it takes no settings; name the broker with --admin-url");
         return Some(ExitCode::from(2));
     }
-    let admin = &CliAdminClient::from_arg_matches(inner).unwrap_or_else(|error| error.exit());
-    let outcome =
-        match AdminSubcommand::from_arg_matches(matches).unwrap_or_else(|error| error.exit()) {
-            AdminSubcommand::Status => status::run(admin),
-            AdminSubcommand::Tenants(it) => it.run(admin),
-            AdminSubcommand::Namespaces(it) => it.run(admin),
-            AdminSubcommand::Topics(it) => it.run(admin),
-            AdminSubcommand::Subscriptions(it) => it.run(admin),
-            AdminSubcommand::Grants(it) => it.run(admin),
-            AdminSubcommand::Policies(it) => it.run(admin),
-            AdminSubcommand::Api { method, path, data } => {
-                admin.call(&method.to_uppercase(), &path, &data.unwrap_or_default())
+    Some(
+        match output(name, matches, inner).and_then(|it| print(&it)) {
+            Ok(_) => ExitCode::SUCCESS,
+            Err(error) => {
+                report(&format!("vela {name}: {error}"));
+                ExitCode::FAILURE
             }
-        };
-    let mut out = std::io::stdout();
-    let printed = outcome.and_then(|it| {
-        match out
-            .write_all(&it.render(admin.json))
-            .and_then(|()| out.flush())
-        {
-            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.to_string()),
-            _ => Ok(ExitCode::SUCCESS),
-        }
-    });
-    Some(printed.unwrap_or_else(|error| {
-        report(&format!("vela {name}: {error}"));
-        ExitCode::FAILURE
-    }))
+        },
+    )
 }

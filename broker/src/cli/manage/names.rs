@@ -8,7 +8,7 @@ use std::str::FromStr;
 use vela_engine::name::TopicName;
 use vela_metadata::policy::PolicyHierarchyLevel;
 
-use super::AdminCommandResult;
+use super::{AdminCommandResult, CliAdminClient};
 use crate::cli::web_client::encoded;
 
 /// The name of a tenant, a subscription or a role.
@@ -49,6 +49,10 @@ impl FromStr for NamespaceArg {
 }
 
 impl NamespaceArg {
+    pub(super) fn tenant(&self) -> &TenantSubscriptionOrRoleArg {
+        &self.0
+    }
+
     pub(super) fn name(&self) -> String {
         format!("{}/{}", self.0.0, self.1.0)
     }
@@ -92,6 +96,21 @@ impl FromStr for TopicArg {
     }
 }
 
+/// The scheme of a scalable topic's name.
+pub(super) const SCALABLE: &str = "topic://";
+
+/// Parses the name of a topic of any kind. A scalable topic becomes the persistent topic of its name.
+pub(super) fn any_topic(text: &str) -> Result<TopicArg, String> {
+    text.strip_prefix(SCALABLE).unwrap_or(text).parse()
+}
+
+impl TopicArg {
+    /// Returns the path `TENANT/NAMESPACE/NAME`.
+    pub(super) fn without_domain(&self) -> &str {
+        self.path.split_once('/').map_or("", |it| it.1)
+    }
+}
+
 impl Display for TopicArg {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.path)
@@ -129,6 +148,14 @@ impl FromStr for NamespaceOrTopicArg {
 }
 
 impl NamespaceOrTopicArg {
+    pub(super) fn exists(&self, admin: &CliAdminClient) -> AdminCommandResult<bool> {
+        let route = match self.level {
+            PolicyHierarchyLevel::Topic => "partitions",
+            _ => "replication",
+        };
+        Ok(admin.find(&format!("{self}/{route}"))?.is_some())
+    }
+
     /// Returns the target's description for reports, such as "namespace public/default".
     pub(super) fn subject(&self) -> String {
         format!("{} {}", self.level.name(), self.name)

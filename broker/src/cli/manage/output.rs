@@ -94,6 +94,21 @@ impl CliOutput {
         Self::Table(value, lines)
     }
 
+    /// Returns the lines of a table with one row per item, and one column per field.
+    pub(super) fn rows(items: &[Value], fields: DisplayedFields) -> Vec<Vec<String>> {
+        let head = fields.iter().map(|it| it.0.to_uppercase()).collect();
+        let line = |item| fields.iter().map(|it| field(item, it.1)).collect();
+        [head].into_iter().chain(items.iter().map(line)).collect()
+    }
+
+    /// Adds a member to the JSON form.
+    pub(super) fn with(mut self, name: &str, value: Value) -> Self {
+        if let Self::Table(Value::Object(members), _) = &mut self {
+            members.insert(name.into(), value);
+        }
+        self
+    }
+
     pub(super) fn render(self, as_json: bool) -> Vec<u8> {
         let lines = match self {
             Self::Raw(bytes) => return bytes,

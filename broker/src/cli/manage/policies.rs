@@ -154,6 +154,10 @@ impl NamespaceOrTopicPolicy<'_> {
         .concat()
     }
 
+    fn subject(&self) -> String {
+        format!("Policy {} of {}", self.name(), self.target.subject())
+    }
+
     fn path(&self) -> String {
         let route = if self.is_quota() {
             "backlogQuota?backlogQuotaType="
@@ -215,9 +219,8 @@ impl NamespaceOrTopicPolicy<'_> {
     /// Plans the change that sets the policy to `value` on the command's namespace or topic.
     fn change(&self, before: PolicyValuesByLevel, value: &Value) -> PlannedAdminChange {
         let after = before.clone().with(self.target.level, value);
-        let subject = format!("Policy {} of {}", self.name(), self.target.subject());
         PlannedAdminChange::new(
-            subject,
+            self.subject(),
             Ok(Some(self.describe(&before))),
             Some(self.describe(&after)),
         )
@@ -323,8 +326,12 @@ impl NamespaceOrTopicPolicy<'_> {
             let state = Some(self.describe(&after));
             Ok(ResourceStateAfterChange { state, failure })
         };
-        self.change(before, &value)
-            .make(admin, || self.send(admin, &value), read_back)
+        let is_set = before.source() == Some(self.target.level);
+        self.change(before, &value).moot_if(is_set).make(
+            admin,
+            || self.send(admin, &value),
+            read_back,
+        )
     }
 
     /// Removes a namespace's offload policies, including the separate threshold policies, which
@@ -349,6 +356,11 @@ impl NamespaceOrTopicPolicy<'_> {
                 self.name()
             ));
         }
+        if admin.safeguards.is_repeatable
+            && (!self.target.exists(admin)? || self.get(admin, "")?.is_null())
+        {
+            return Ok(PlannedAdminChange::skipped(self.subject(), None));
+        }
         // Once a topic's local policy is removed, its global policy takes effect.
         let left =
             match self.target.level == PolicyHierarchyLevel::Topic && self.policy.has_global_form {
@@ -360,6 +372,7 @@ impl NamespaceOrTopicPolicy<'_> {
             false => self.remove_offload_policies(admin),
         };
         self.change(self.levels(admin)?, &left)
+            .moot_if(false)
             .make_exactly(admin, send, || {
                 Ok(Some(self.describe(&self.levels(admin)?)))
             })

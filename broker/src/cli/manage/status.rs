@@ -11,9 +11,14 @@ pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
         .ok_or("the response is not an overview: the server is not Vela, or is an older version")?;
     let (text, number) = (
         |it| cell(all.pointer(it)),
-        |it| all.pointer(it).and_then(Value::as_f64).unwrap_or(0.0),
+        |it| all.pointer(it).and_then(Value::as_f64),
     );
-    let mib = |it| format!("{:.0} MiB", number(it) / 1_048_576.0);
+    let mib = |it| number(it).map_or("?".into(), |it: f64| format!("{:.0} MiB", it / 1_048_576.0));
+    let precision = match text("/totals/backlogPrecision").as_str() {
+        "about" => "about ",
+        "atLeast" => "at least ",
+        _ => "",
+    };
     let brokers = all
         .pointer("/broker/cluster/brokers")
         .and_then(Value::as_array);
@@ -59,7 +64,10 @@ pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
                 text("/totals/msgRateOut")
             ),
         ),
-        ("backlog", format!("{} entries", text("/totals/msgBacklog"))),
+        (
+            "backlog",
+            format!("{precision}{} messages", text("/totals/backlogMessages")),
+        ),
     ];
     if all.pointer("/broker/why/findings/0").is_some() {
         lines.push((

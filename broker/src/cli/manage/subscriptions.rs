@@ -5,11 +5,11 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::backlog::{self, BacklogSkipCount};
-use super::change::{PlannedAdminChange, ResourceStateAfterChange, report};
+use super::change::{MessageLoss, PlannedAdminChange, ResourceStateAfterChange, report};
+use super::count::{self, MessageCount};
 use super::names::{TenantSubscriptionOrRoleArg, TopicArg, check_new, distinct, pair};
 use super::output::DisplayedFields;
 use super::topics::{find_stats, number, stats};
-use super::units::counted;
 use super::{AdminCommandResult, CliAdminClient, CliOutput};
 use crate::cli::web_client::encoded;
 
@@ -29,23 +29,13 @@ pub(super) struct SubscriptionNameArgs {
     subscription: TenantSubscriptionOrRoleArg,
 }
 
-pub(super) fn backlog_state(entries: u64) -> String {
-    format!("a backlog of {}", counted(entries, "entry", "entries"))
-}
-
-/// Describes the loss of `entries` unacknowledged entries, or returns `None` for 0.
-pub(super) fn unacknowledged(entries: u64) -> Option<String> {
-    (entries > 0).then(|| counted(entries, "unacknowledged entry", "unacknowledged entries"))
-}
-
-/// Describes the loss of a backlog whose size could not be read.
-pub(super) fn unknown_loss() -> Option<String> {
-    Some("an unknown number of unacknowledged entries".into())
+pub(super) fn backlog_state(messages: MessageCount) -> String {
+    format!("a backlog of {messages}")
 }
 
 /// Describes the messages that new subscription properties would discard. The broker acknowledges
 /// messages that a subscription's selector rejects.
-fn selector_loss(before: &Map<String, Value>, after: &Map<String, Value>) -> Option<String> {
+fn selector_loss(before: &Map<String, Value>, after: &Map<String, Value>) -> Option<MessageLoss> {
     let is_filtering = |all: &Map<String, Value>| {
         let switch = all.get("jms.filtering").and_then(Value::as_str);
         switch.is_some_and(|it| it.eq_ignore_ascii_case("true"))
@@ -55,7 +45,8 @@ fn selector_loss(before: &Map<String, Value>, after: &Map<String, Value>) -> Opt
     };
     let selects =
         is_filtering(after) && (is_new("jms.selector") || is_new("jms.filter.JMSConnectionID"));
-    selects.then(|| "the unacknowledged messages that do not match the selector".into())
+    selects
+        .then(|| MessageLoss::uncounted("unacknowledged messages that do not match the selector"))
 }
 
 impl SubscriptionNameArgs {
@@ -102,19 +93,31 @@ impl SubscriptionNameArgs {
         Ok(own.map(|(_, it)| number(it, "replicationBacklog")))
     }
 
+    /// Like [`Self::backlog`], but also counts the messages in those entries.
+    pub(super) fn counted_backlog(
+        &self,
+        admin: &CliAdminClient,
+    ) -> AdminCommandResult<Option<(u64, MessageCount)>> {
+        let count = |entries| count::discarded(admin, &self.path(""), "skip=all", entries);
+        Ok(self.backlog(admin)?.map(|it| (it, count(it))))
+    }
+
     pub(super) fn read_back(
         &self,
         admin: &CliAdminClient,
     ) -> AdminCommandResult<ResourceStateAfterChange> {
-        Ok(self.backlog(admin)?.map(backlog_state).into())
+        Ok(self
+            .counted_backlog(admin)?
+            .map(|it| backlog_state(it.1))
+            .into())
     }
 
     fn create(&self, admin: &CliAdminClient, earliest: bool) -> AdminCommandResult {
         check_new(self.name())?;
-        let before = self.backlog(admin).map(|it| it.map(backlog_state));
+        let before = self.read_back(admin).map(|it| it.state);
         let planned = match earliest {
-            true => "a backlog of all stored entries".into(),
-            false => backlog_state(0),
+            true => "a backlog of all stored messages".into(),
+            false => backlog_state(MessageCount::default()),
         };
         let position = earliest.then(|| json!({ "ledgerId": -1, "entryId": -1 }));
         let send = || admin.send("PUT", &self.path(""), position);
@@ -160,10 +163,10 @@ impl SubscriptionNameArgs {
     }
 
     fn delete(&self, admin: &CliAdminClient, force: bool) -> AdminCommandResult {
-        let before = self.backlog(admin);
+        let before = self.counted_backlog(admin);
         let loss = match before {
-            Ok(backlog) => backlog.and_then(unacknowledged),
-            Err(_) => unknown_loss(),
+            Ok(backlog) => backlog.and_then(|it| MessageLoss::unacknowledged(it.1)),
+            Err(_) => Some(MessageLoss::unknown()),
         };
         let send = || admin.send("DELETE", &self.path(&format!("?force={force}")), None);
         let read_back = || {
@@ -175,7 +178,7 @@ impl SubscriptionNameArgs {
         };
         PlannedAdminChange::of_existing(
             self.subject(),
-            before.map(|it| it.map(backlog_state)),
+            before.map(|it| it.map(|it| backlog_state(it.1))),
             None,
         )
         .discarding(loss)
@@ -211,7 +214,7 @@ pub(super) enum SubscriptionsCommand {
     Skip {
         #[command(flatten)]
         it: SubscriptionNameArgs,
-        /// The number of entries to skip, or `all`
+        /// The number of entries to skip, or `all`. An entry is a message or a batch
         #[arg(value_parser = backlog::count)]
         count: BacklogSkipCount,
     },

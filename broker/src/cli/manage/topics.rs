@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::change::{AdminResourceStateText, PlannedAdminChange, report};
+use super::change::{AdminResourceStateText, MessageLoss, PlannedAdminChange, report};
+use super::count::{self, Precision};
 use super::names::{NamespaceArg, TopicArg, check_new};
 use super::output::DisplayedFields;
-use super::subscriptions::{unacknowledged, unknown_loss};
 use super::units::{counted, size};
 use super::{AdminCommandResult, CliAdminClient, CliOutput};
+
+/// The route of a topic's statistics without its clients.
+pub(super) const BARE_STATS: &str = "stats?excludePublishers=true&excludeConsumers=true";
 
 const FIELDS: DisplayedFields = &[
     ("partitions", "/metadata/partitions"),
@@ -47,6 +50,8 @@ pub(super) enum TopicsCommand {
     },
     /// Unload a topic: its clients reconnect, and unacknowledged messages are redelivered
     Unload { topic: TopicArg },
+    /// Compact a topic to the last message of each key, and wait for the result
+    Compact { topic: TopicArg },
     /// Delete a topic with its messages
     Delete {
         topic: TopicArg,
@@ -61,9 +66,9 @@ pub(super) fn number(stats: &Value, name: &str) -> u64 {
     stats.get(name).and_then(Value::as_u64).unwrap_or(0)
 }
 
-/// Returns the items of an array field in a stats object, or the values of an object field.
-fn members<'a>(stats: &'a Value, name: &str) -> Vec<&'a Value> {
-    match stats.get(name) {
+/// Returns the items of an array, or the values of an object.
+pub(super) fn members(group: Option<&Value>) -> Vec<&Value> {
+    match group {
         Some(Value::Array(items)) => items.iter().collect(),
         Some(Value::Object(members)) => members.values().collect(),
         _ => Vec::new(),
@@ -208,9 +213,11 @@ fn grow(admin: &CliAdminClient, topic: &TopicArg, count: u32) -> AdminCommandRes
 }
 
 fn describe_clients(stats: &Value) -> String {
-    let producers = members(stats, "publishers").len();
-    let subscriptions = members(stats, "subscriptions").into_iter();
-    let consumers: usize = subscriptions.map(|it| members(it, "consumers").len()).sum();
+    let producers = members(stats.get("publishers")).len();
+    let subscriptions = members(stats.get("subscriptions")).into_iter();
+    let consumers: usize = subscriptions
+        .map(|it| members(it.get("consumers")).len())
+        .sum();
     format!(
         "{} and {}",
         counted(producers as u64, "producer", "producers"),
@@ -226,7 +233,7 @@ fn unload(admin: &CliAdminClient, topic: &TopicArg) -> AdminCommandResult {
 }
 
 fn describe_content(stats: &Value) -> String {
-    let subscriptions = members(stats, "subscriptions").len() as u64;
+    let subscriptions = members(stats.get("subscriptions")).len() as u64;
     format!(
         "{} stored, {}",
         size(number(stats, "storageSize")),
@@ -236,34 +243,47 @@ fn describe_content(stats: &Value) -> String {
 
 /// Describes the messages that deleting a topic would discard. Retained messages count too, because
 /// readers never acknowledge messages.
-fn content_loss(stats: &Value) -> Option<String> {
+fn content_loss(admin: &CliAdminClient, topic: &TopicArg, stats: &Value) -> Option<MessageLoss> {
     let sum = |group: &str, name: &str| -> u64 {
-        members(stats, group)
+        members(stats.get(group))
             .into_iter()
             .map(|it| number(it, name))
             .sum()
     };
     let backlog = sum("subscriptions", "msgBacklog") + sum("replication", "replicationBacklog");
-    match (number(stats, "storageSize"), unacknowledged(backlog)) {
-        (0, backlog) => backlog,
-        (bytes, None) => Some(format!("{} of stored messages", size(bytes))),
-        (bytes, Some(backlog)) => Some(format!(
-            "{} of stored messages, with {backlog}",
-            size(bytes)
-        )),
+    let path = topic.to_string();
+    let backlog = count::discarded(admin, &path, "skip=all", backlog);
+    let bytes = number(stats, "storageSize");
+    if bytes == 0 {
+        return MessageLoss::unacknowledged(backlog);
     }
+    let stored = count::forecast(admin, &path, "")
+        .ok()
+        .map(|it| it.discarded);
+    let stored = stored.filter(|it| it.messages > 0 || it.precision == Precision::Exact);
+    let mut loss = match stored {
+        Some(count) => MessageLoss {
+            text: count.of("stored"),
+            count: stored,
+        },
+        None => MessageLoss::uncounted("stored messages"),
+    };
+    loss.text += &format!(" ({})", size(bytes));
+    if let Some(backlog) = MessageLoss::unacknowledged(backlog) {
+        loss.text += &format!(", with {} in all backlogs together", backlog.text);
+    }
+    Some(loss)
 }
 
 fn delete(admin: &CliAdminClient, topic: &TopicArg, force: bool) -> AdminCommandResult {
-    let route = if is_partitioned(admin, topic)? {
-        "/partitions"
-    } else {
-        ""
+    let route = match partitions(admin, topic)? {
+        Some(1..) => "/partitions",
+        _ => "",
     };
     let before = find_stats(admin, topic);
     let loss = match &before {
-        Ok(stats) => stats.as_ref().and_then(content_loss),
-        Err(_) => unknown_loss(),
+        Ok(stats) => stats.as_ref().and_then(|it| content_loss(admin, topic, it)),
+        Err(_) => Some(MessageLoss::uncounted("stored messages")),
     };
     let send = || admin.send("DELETE", &format!("{topic}{route}?force={force}"), None);
     let read_back = || {
@@ -290,6 +310,7 @@ impl TopicsCommand {
             Self::Show { topic } => Ok(CliOutput::record(stats(admin, &topic)?, FIELDS)),
             Self::Change { topic, partitions } => grow(admin, &topic, partitions),
             Self::Unload { topic } => unload(admin, &topic),
+            Self::Compact { topic } => super::compaction::compact(admin, &topic),
             Self::Delete { topic, force } => delete(admin, &topic, force),
         }
     }

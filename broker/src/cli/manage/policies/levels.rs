@@ -6,6 +6,7 @@ use vela_metadata::policy::{
     RETENTION, SCHEMA_ENFORCED, SIZE_QUOTA, TTL,
 };
 
+use crate::cli::manage::change::MessageLoss;
 use crate::cli::manage::units;
 
 /// A policy's values at the topic, namespace and broker levels. `null` means inherited from the
@@ -96,7 +97,11 @@ fn discarding_limit(policy: &PolicyDefinition, value: &Value) -> Option<(&'stati
 
 /// Describes the messages that the broker keeps under the effective value `before` but would
 /// discard under `after`, if any.
-pub(super) fn loss(policy: &PolicyDefinition, before: &Value, after: &Value) -> Option<String> {
+pub(super) fn loss(
+    policy: &PolicyDefinition,
+    before: &Value,
+    after: &Value,
+) -> Option<MessageLoss> {
     if policy.is(&REPLICATION) {
         return replication_loss(before, after);
     }
@@ -110,27 +115,34 @@ pub(super) fn loss(policy: &PolicyDefinition, before: &Value, after: &Value) -> 
             .into_iter()
             .zip(limits(before))
             .any(|(new, old)| new < old);
-        return is_lower.then(|| "the retained messages beyond the new limits".into());
+        return is_lower.then(|| MessageLoss::uncounted("retained messages beyond the new limits"));
     }
     let (field, limit) = discarding_limit(policy, after)?;
     if discarding_limit(policy, before).is_some_and(|(_, old)| old <= limit) {
         return None;
     }
     let limit = units::show(field, &limit.into()).unwrap_or_else(|| units::size(0));
-    Some(if policy.is(&TTL) || policy.is(&AGE_QUOTA) {
-        format!("unacknowledged messages that are older than {limit}")
-    } else if policy.is(&EXPIRATION) {
-        format!("subscriptions that have had no consumer for {limit}, with their backlogs")
-    } else {
-        format!("the oldest unacknowledged messages of each backlog that exceeds {limit}")
-    })
+    Some(MessageLoss::uncounted(
+        &if policy.is(&TTL) || policy.is(&AGE_QUOTA) {
+            format!("unacknowledged messages that are older than {limit}")
+        } else if policy.is(&EXPIRATION) {
+            format!("subscriptions that have had no consumer for {limit}, with their backlogs")
+        } else {
+            format!("unacknowledged messages, the oldest of each backlog that exceeds {limit}")
+        },
+    ))
 }
 
 /// Describes the replication backlog that is discarded when the cluster list changes from `before`
 /// to `after`, if any.
-pub(in crate::cli::manage) fn replication_loss(before: &Value, after: &Value) -> Option<String> {
+pub(in crate::cli::manage) fn replication_loss(
+    before: &Value,
+    after: &Value,
+) -> Option<MessageLoss> {
     let is_kept = |name: &Value| after.as_array().is_some_and(|all| all.contains(name));
     let removed = before.as_array()?.iter().filter(|it| !is_kept(it));
     let removed = Vec::from_iter(removed.filter_map(Value::as_str)).join(", ");
-    (!removed.is_empty()).then(|| format!("the messages that wait for replication to {removed}"))
+    (!removed.is_empty()).then(|| {
+        MessageLoss::uncounted(&format!("messages that wait for replication to {removed}"))
+    })
 }
