@@ -1,18 +1,14 @@
-//! The commands that read or move the start of a subscription's backlog: `peek`, `skip` and
-//! `reset`.
-
-use std::io::{IsTerminal, stdout};
+//! The commands that move the start of a subscription's backlog: `skip` and `reset`.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::change::{MessageLoss, PlannedAdminChange, report};
+use super::change::{MessageLoss, PlannedAdminChange};
 use super::count::{self, CountedChange, MessageCount};
 use super::names::TopicArg;
 use super::subscriptions::{SubscriptionNameArgs, backlog_state};
 use super::topics::{BARE_STATS, number, of_each_partition, partitions};
-use super::{AdminCommandResult, CliAdminClient, CliOutput};
-use crate::cli::why::printable;
+use super::{AdminCommandResult, CliAdminClient};
 
 /// Maximum number of entries that are skipped one at a time on a partitioned topic. Each entry
 /// takes three requests.
@@ -61,7 +57,7 @@ pub(super) fn time(text: &str) -> Result<Timestamp, String> {
 
 /// Returns the subscription on the topic or partition that holds its oldest backlog entry, or
 /// `None` if there is no backlog.
-fn oldest(
+pub(super) fn oldest(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
 ) -> AdminCommandResult<Option<SubscriptionNameArgs>> {
@@ -74,27 +70,6 @@ fn oldest(
     let all = of_each_partition(admin, &it.topic, route)?;
     let oldest = all.into_iter().filter_map(waiting).min_by_key(|it| it.0);
     Ok(oldest.map(|(_, topic)| it.on(topic)))
-}
-
-pub(super) fn peek(admin: &CliAdminClient, it: &SubscriptionNameArgs) -> AdminCommandResult {
-    // Check that the subscription exists, because the peek route would create a missing
-    // subscription.
-    if it.backlog(admin)?.is_none() {
-        return Err(format!("{}: it does not exist", it.subject()));
-    }
-    let found = oldest(admin, it)?.ok_or("the subscription has no backlog")?;
-    report(&format!(
-        "The oldest waiting entry of {}:",
-        found.topic.name
-    ));
-    let path = format!("/admin/v2/{}", found.path("/position/1"));
-    let payload = admin.connection.send("GET", &path, "")?;
-    if !stdout().is_terminal() {
-        return Ok(CliOutput::Raw(payload));
-    }
-    let text = String::from_utf8_lossy(&payload);
-    let lines = text.lines().map(|line| printable(line) + "\n");
-    Ok(CliOutput::Raw(String::from_iter(lines).into()))
 }
 
 /// Skips the `count` oldest entries of a partitioned topic one at a time, because the admin API can

@@ -9,6 +9,7 @@ mod count;
 mod grants;
 mod names;
 mod output;
+mod peek;
 mod policies;
 mod schemas;
 mod status;

@@ -200,7 +200,7 @@ pub(super) enum SubscriptionsCommand {
     },
     /// Show a subscription's statistics
     Show(SubscriptionNameArgs),
-    /// Print the payload of a subscription's oldest backlog entry
+    /// Print a subscription's oldest waiting message, decoded with the topic's schema
     Peek(SubscriptionNameArgs),
     /// Set properties of a subscription
     Change {
@@ -259,7 +259,7 @@ impl SubscriptionsCommand {
                     FIELDS,
                 ))
             }
-            Self::Peek(it) => backlog::peek(admin, it),
+            Self::Peek(it) => super::peek::run(admin, it),
             Self::Change { it, properties } => it.change(admin, properties),
             Self::Skip { it, count } => backlog::skip(admin, it, *count),
             Self::Reset { it, time } => backlog::reset(admin, it, *time),
