@@ -13,6 +13,9 @@ use vela_input::{bytes, duration};
 #[derive(Debug, Parser)]
 #[command(name = "vela-client", version, about, max_term_width = 120)]
 pub struct Arguments {
+    /// Use this context of `vela context` instead of the current one
+    #[arg(long, global = true, value_name = "NAME")]
+    pub context: Option<String>,
     /// Options for connecting to the broker.
     #[command(flatten)]
     pub connection: Connection,

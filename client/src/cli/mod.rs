@@ -7,6 +7,7 @@
 mod args;
 mod cluster;
 mod consume;
+mod context;
 mod copy;
 mod fault;
 mod lines;
@@ -23,7 +24,7 @@ pub use security::{Credentials, Security};
 
 use crate::{Client, Error, Result};
 use args::{Command, Connection};
-use clap::Parser as _;
+use clap::{CommandFactory as _, FromArgMatches as _};
 use std::future::Future;
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -33,7 +34,12 @@ use tracing_subscriber::EnvFilter;
 /// Runs the program with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let matches = Arguments::command().get_matches();
+    let mut arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if let Err(error) = context::apply(&mut arguments, &matches) {
+        let _ = writeln!(std::io::stderr().lock(), "vela-client: {error}");
+        return ExitCode::from(2);
+    }
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("error"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -22,7 +22,7 @@ pub struct ReplayLetters {
     pub subscription_name: String,
     /// The admin API, which lists subscriptions: http://HOST:PORT or https://HOST:PORT
     #[arg(long, value_name = "URL", env = "PULSAR_WEB_URL")]
-    pub admin_url: String,
+    pub admin_url: Option<String>,
     /// Replay only this dead letter, LEDGER:ENTRY[:PARTITION[:INDEX]]; may be repeated
     #[arg(long, short, value_name = "ID")]
     pub message_id: Vec<MessageId>,
@@ -77,7 +77,10 @@ pub(super) async fn run(
 
 async fn prepare(connection: &Connection, arguments: &ReplayLetters) -> Result<Plan, CliExitError> {
     let timeout = connection.operation_timeout;
-    let broker = CliClusterClient::new("broker", connection, &arguments.admin_url, timeout).await?;
+    let admin_url = arguments.admin_url.as_deref().ok_or_else(|| {
+        CliExitError::usage("name the web port with --admin-url, PULSAR_WEB_URL or a context")
+    })?;
+    let broker = CliClusterClient::new("broker", connection, admin_url, timeout).await?;
     let (topic, name) = (&arguments.topic, &arguments.subscription_name);
     // Require an existing subscription. A mistyped name would create a new one and replay
     // everything that the topic retains.
