@@ -260,7 +260,7 @@ def test_why_names_the_transaction(make_broker, vela_binary, tmp_path):
         command = [vela_binary, "why", "--admin-url", broker.process.admin, "--token", broker.token("super")]
         printed = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_SECONDS, check=True).stdout
         assert f'transaction {name(txn)} of role "admin", which times out at' in printed
-        assert f"`vela api POST /admin/v3/transactions/abortTransaction/{txn.most}/{txn.least}`" in printed
+        assert f"`vela transactions abort {txn.most},{txn.least}`" in printed
         broker.do("POST", f"{BASE}/abortTransaction/{numbers(txn)}")
         assert "open-transaction" not in json.dumps(findings(f"topic={TOPIC}"))
 

@@ -18,7 +18,7 @@ pub(super) fn holder(cause: &WaitReason) -> Option<&BlockingTransaction> {
 
 pub(super) fn abort_command(BlockingTransaction { txn, .. }: &BlockingTransaction) -> String {
     let (most, least) = (txn.coordinator(), txn.number());
-    format!("`vela api POST /admin/v3/transactions/abortTransaction/{most}/{least}`")
+    format!("`vela transactions abort {most},{least}`")
 }
 
 /// Describes an open transaction as JSON. The transaction id is a string, because its second number
