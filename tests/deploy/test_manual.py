@@ -62,7 +62,8 @@ def text_of(pattern: str) -> str:
 def help_of(*command: str | Path) -> str:
     """The help of a program and of all its subcommands."""
     text = run(*command, "--help")
-    names = re.findall(r"(?m)^  ([a-z-]+)", text.partition("Commands:\n")[2].partition("\n\n")[0])
+    # `vela` groups its commands under several headings.
+    names = re.findall(r"(?m)^  ([a-z][a-z-]*)  ", re.split(r"(?m)^(?:Options|Arguments)\b", text.partition("Usage:")[2])[0])
     return text + "".join(help_of(*command, name) for name in names if name != "help")
 
 

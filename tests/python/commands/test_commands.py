@@ -1,60 +1,15 @@
 """The everyday commands of `vela`, beyond those that docs/tasks.md prints."""
 
 import json
-import os
 import re
-import shlex
-import subprocess
 import time
 from datetime import UTC, datetime
 
 import pytest
 
-from harness.polling import LIMIT_SECONDS
+from helpers.commands import Commands
 
 pytestmark = [pytest.mark.vela_only, pytest.mark.restart]
-
-
-class Commands:
-    """Runs `vela` against one broker. `report` is the standard error of the last command."""
-
-    def __init__(self, binary, broker):
-        self.binary, self.broker, self.report = binary, broker, ""
-
-    def command(self, line):
-        return [self.binary, *shlex.split(line), "--admin-url", self.broker.admin]
-
-    def __call__(self, line, code=0):
-        ended = subprocess.run(self.command(line), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=90)
-        assert ended.returncode == code, ended.stderr
-        self.report = ended.stderr
-        return ended.stderr if code else json.loads(ended.stdout) if "--json" in line else ended.stdout
-
-    def on_terminal(self, line, answer="", code=0):
-        """What the terminal shows. The answer is typed in advance."""
-        keys, terminal = os.openpty()
-        with open(keys, "r+b", buffering=0) as screen, open(terminal, "wb", buffering=0) as device:
-            screen.write(f"{answer}\n".encode())
-            ended = subprocess.run(self.command(line), stdin=device, stdout=device, stderr=device, timeout=LIMIT_SECONDS)
-            device.write(b"END")
-            shown = b""
-            while not shown.endswith(b"END"):
-                shown += screen.read(4096)
-        assert ended.returncode == code, shown
-        return shown.decode()
-
-    def get(self, path):
-        return json.loads(self.broker.http(f"/admin/v2/{path}") or "null")
-
-    def publish(self, topic, *texts):
-        """Each message is an entry with a publish time of its own."""
-        for text in texts:
-            body = json.dumps({"messages": [{"payload": text}]})
-            self(f"api POST /topics/persistent/public/default/{topic} -d '{body}'")
-            time.sleep(0.002)
-
-    def backlog(self, topic="t"):
-        return self(f"subscriptions show {topic} s --json")["msgBacklog"]
 
 
 @pytest.fixture
@@ -318,7 +273,7 @@ def test_each_change_has_a_dry_run_and_a_report(vela):
         ("topics delete non-persistent://shop/n/u", "0B stored, 0 subscriptions", "absent"),
         ("topics create shop/n/t --partitions 1", "absent", "1 partition"),
         ("topics change shop/n/t --partitions 2", "1 partition", "2 partitions"),
-        ("subscriptions create shop/n/t s", "absent", "a backlog of 0 entries"),
+        ("subscriptions create shop/n/t s", "absent", "a backlog of 0 messages"),
         ("subscriptions change shop/n/t s a=1", "properties {}", 'properties {"a":"1"}'),
         ("grants set shop/n app produce", "absent", "produce"),
         ("grants set shop/n/t app consume", "absent", "consume"),
@@ -328,7 +283,7 @@ def test_each_change_has_a_dry_run_and_a_report(vela):
         ("policies delete shop/n/t maxProducers", "3", "5 from the namespace"),
         ("policies set shop/n maxTopicsPerNamespace 9", "not set", "9"),
         ("policies delete shop/n maxTopicsPerNamespace", "9", "not set"),
-        ("subscriptions delete shop/n/t s", "a backlog of 0 entries", "absent"),
+        ("subscriptions delete shop/n/t s", "a backlog of 0 messages", "absent"),
         ("topics delete shop/n/t", "0B stored, 0 subscriptions", "absent"),
         ("namespaces delete shop/n", "present", "absent"),
         ("tenants delete shop", "admin roles a,b; clusters standalone", "absent"),
@@ -385,12 +340,12 @@ def test_what_stays_in_force_is_reported(vela):
 
 
 DISCARDING = {
-    "subscriptions skip t s 2": "2 unacknowledged entries",
-    "subscriptions skip t s all": "3 unacknowledged entries",
-    "subscriptions reset t s 2999-01-01T00:00:00Z": "3 unacknowledged entries",
-    "subscriptions delete t s": "3 unacknowledged entries",
+    "subscriptions skip t s 2": "2 unacknowledged messages",
+    "subscriptions skip t s all": "3 unacknowledged messages",
+    "subscriptions reset t s 2999-01-01T00:00:00Z": "3 unacknowledged messages",
+    "subscriptions delete t s": "3 unacknowledged messages",
     "subscriptions change t s jms.filtering=true 'jms.selector=a > 1'": "do not match the selector",
-    "topics delete t": "with 3 unacknowledged entries",
+    "topics delete t": "with 3 unacknowledged messages",
     "policies set t messageTTL 1h": "older than 1h",
     "policies delete t messageTTL": "older than 1d",
     "policies set public/default subscriptionExpirationTime 1h": "no consumer for 1h",
@@ -420,10 +375,10 @@ def test_a_terminal_is_asked_before_messages_are_discarded(vela, make_broker):
     for line in ["policies set t messageTTL 8d", "policies set t messageTTL 0", "subscriptions reset t s 1h",
                  "subscriptions change t s a=1", "policies set t backlogQuota.destination_storage limit=1G policy=producer_exception"]:
         assert "discard" not in vela.on_terminal(line, "n")
-    assert "3 entries -> a backlog of 2 entries" in vela.on_terminal("subscriptions skip t s 1", "y")
+    assert "3 messages -> a backlog of 2 messages" in vela.on_terminal("subscriptions skip t s 1", "y")
     assert "[y/N]" not in vela.on_terminal("subscriptions skip t s 1 --yes", "n")
     vela("subscriptions skip t s 1")
-    assert "This discards 1 unacknowledged entry." in vela.report and vela.backlog() == 0
+    assert "This discards 1 unacknowledged message." in vela.report and vela.backlog() == 0
 
 
 @pytest.mark.parametrize("partitions", [0, 3])
@@ -453,6 +408,6 @@ def test_peek_skip_and_reset_follow_the_order_of_publishing(vela, partitions):
         vela(line if lost > 0 else f"{line} --no-discard")
         assert (vela("subscriptions peek t s"), vela.backlog()) == (f"m{start}", 6 - start)
     vela("subscriptions reset t s earliest --no-discard")
-    assert "1 entry -> a backlog of 6 entries" in vela.report
+    assert "1 message -> a backlog of 6 messages" in vela.report
     vela("subscriptions skip t s 100")
     assert vela.backlog() == 0

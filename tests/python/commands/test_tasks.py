@@ -57,7 +57,8 @@ def operator(make_broker, vela_binary, tmp_path):
         "--authentication-providers=org.apache.pulsar.broker.authentication.AuthenticationProviderToken",
         "--broker-delete-inactive-topics-enabled=false",
     ]).start()
-    return Operator(broker, tmp_path, {"PATH": f"{vela_binary.absolute().parent}:{os.environ['PATH']}", "PULSAR_TOKEN": token})
+    return Operator(broker, tmp_path, {"PATH": f"{vela_binary.absolute().parent}:{os.environ['PATH']}", "PULSAR_TOKEN": token,
+                                       "HOME": str(tmp_path)})
 
 
 def test_each_everyday_task_does_what_the_page_says(operator):
@@ -69,6 +70,9 @@ def test_each_everyday_task_does_what_the_page_says(operator):
 
     output = operator.follow("Publish and read")
     assert (output.count("first"), output.count("third")) == (2, 1)
+    assert eventually(lambda: re.search(r"billing +2 +\S+ +\(none\)", operator.run("vela consumers")))
+    assert operator.follow("Find a lagging consumer").count("(none)") == 2
+    assert re.search(r"local +true +pulsar://", operator.follow("Save a connection"))
     output = operator.follow("Find out why a subscription waits")
     assert "no consumer" in output.lower() and re.search(r"billing +Exclusive +0 +2 ", output) and output.endswith("second"), output
     operator.follow("Skip messages")
@@ -121,3 +125,23 @@ def test_the_job_queue_of_the_manual_works_from_start_to_end(make_broker, vela_b
     assert operator.run(f"echo y | {replay}") == dialogue.replace("] y\n", "] ")
     eventually(lambda: backlogs() == [0, 0], "the job is done")
     assert (tmp_path / "runs").read_text() == "send the invoice;" * 4
+
+
+def test_the_guide_to_schemas_evolves_a_schema(operator):
+    page = (ROOT / "docs/schemas.md").read_text()
+    # `protoc` is not installed; test_daily_work.py uploads descriptor sets.
+    output = operator.run(commands(re.sub(r"(?s)## Protobuf.*?\n## ", "## ", page), {"vela": "vela"}))
+    assert re.search(r'"amount": ?9.5', output) and "field currency of Order has no default" in output and "\nrefused\n" in output
+    assert re.search(r"(?m)^currency +added", output) and "version 1 (AVRO) -> absent" in output
+
+
+def test_the_commands_of_the_page_on_compaction_run(operator):
+    script = commands((ROOT / "docs/compaction.md").read_text(), {"vela": "vela"})
+    assert "removed 1 message " in operator.run(f"vela-client produce prices -k tea -m 1 -m 2\n{script}")
+
+
+def test_the_recipe_for_tests_without_docker_passes(vela_binary, tmp_path):
+    [recipe] = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "docs/testing.md").read_text())
+    (tmp_path / "test_orders.py").write_text(recipe)
+    variables = {"PATH": f"{vela_binary.absolute().parent}:{os.environ['PATH']}"}
+    assert "1 passed" in run_script(f"{sys.executable} -m pytest --basetemp=temporary test_orders.py", tmp_path, variables)
