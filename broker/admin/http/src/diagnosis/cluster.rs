@@ -222,12 +222,43 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
     )
 }
 
+/// Returns whether a failure of the work on restore points came from the metadata store. The
+/// bucket's status has only the error's text.
+pub(super) fn is_of_metadata_store(error: &str) -> bool {
+    error.contains("the metadata store ")
+}
+
+/// Restore points are stored in the bucket, but need the metadata store too. Rewrites the findings
+/// about them that only the metadata store causes.
+fn blame_metadata_store(diagnosis: &mut Value, outage: Option<&str>) {
+    let findings = diagnosis.get_mut("findings").and_then(Value::as_array_mut);
+    for found in findings.into_iter().flatten() {
+        let text = |name| found.get(name).and_then(Value::as_str).unwrap_or_default();
+        let (subject, cause) = match (text("reason"), text("cause"), outage) {
+            ("backup-behind", _, Some(error)) => ("Storing restore points", error),
+            ("backup-fails", error, _) if is_of_metadata_store(error) => {
+                ("Storing restore points", error)
+            }
+            ("sweep-fails", error, _) if is_of_metadata_store(error) => {
+                ("Deleting old restore points", error)
+            }
+            _ => continue,
+        };
+        let (reason, _, remedy) = ETCD_FAILS;
+        *found = finding(
+            (reason, severity(Some(text("state"))), remedy),
+            subject,
+            cause,
+        );
+    }
+}
+
 /// Adds this broker's name to its own diagnosis. If the broker metrics `sample` are given, which is
 /// the case only for a super user, also adds the state of the broker's cluster membership,
 /// write-ahead log and shards.
 pub(super) async fn of_member(
     cluster: &HttpServerClusterView,
-    own: Value,
+    mut own: Value,
     sample: Option<&BrokerMetricsSnapshot>,
     most: usize,
 ) -> Value {
@@ -239,6 +270,7 @@ pub(super) async fn of_member(
         Some(sample) => match cluster.status().await {
             Ok(status) => {
                 store = status.detour.as_ref().map(|it| journal::json(it, sample));
+                blame_metadata_store(&mut own, status.etcd_error.as_deref());
                 of_status(broker, &status)
             }
             Err(why) => vec![finding(NODE_SILENT, &format!("Broker {broker}"), &why)],
@@ -256,15 +288,16 @@ pub(super) async fn of_member(
     joined
 }
 
+fn severity(state: Option<&str>) -> WaitSeverity {
+    let found = [Stopped, Slowed, Waiting]
+        .into_iter()
+        .find(|it| Some(sentences::state(*it)) == state);
+    found.unwrap_or(WaitSeverity::Ok)
+}
+
 /// Merges several diagnoses (`parts`) and extra `findings` into one diagnosis. Keeps at most `most`
 /// findings, the most severe first.
 pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> Value {
-    let severity = |state: Option<&str>| {
-        let found = [Stopped, Slowed, Waiting]
-            .into_iter()
-            .find(|it| Some(sentences::state(*it)) == state);
-        found.unwrap_or(WaitSeverity::Ok)
-    };
     let text = |finding: &Value, name| finding.get(name).and_then(Value::as_str).map(str::to_owned);
     let mut counts: BTreeMap<WaitSeverity, u64> = BTreeMap::new();
     for finding in &findings {
@@ -365,6 +398,30 @@ mod tests {
         let parts = [waiting, holder].map(|it| json!({ "findings": [it] }));
         let joined = join(Vec::new(), parts.into(), 1);
         assert_eq!(joined["findings"][0]["reason"], "slow-message");
+    }
+
+    #[test]
+    fn no_error_of_the_metadata_store_is_blamed_on_the_bucket() {
+        use vela_cluster::store::CoordinationStoreError::*;
+        let errors = [
+            Unavailable("x".into()),
+            Refused("x".into()),
+            Uninitialized("x".into()),
+            Compacted,
+            ServerChanged,
+        ];
+        let causes = errors
+            .iter()
+            .map(ToString::to_string)
+            .chain(["a request to the bucket failed".into()]);
+        let findings =
+            causes.map(|it| json!({ "state": "stopped", "reason": "backup-fails", "cause": it }));
+        let mut diagnosis = json!({ "findings": Value::from_iter(findings) });
+        blame_metadata_store(&mut diagnosis, None);
+        for index in 0..5 {
+            assert_eq!(diagnosis["findings"][index]["reason"], "etcd-fails");
+        }
+        assert_eq!(diagnosis["findings"][5]["reason"], "backup-fails");
     }
 
     #[test]

@@ -126,14 +126,15 @@ impl BrokerEventHistory {
 /// Merges the events of several brokers, newest first. An event that several brokers observed
 /// appears once.
 pub(super) fn join(mut events: Vec<BrokerHistoryEvent>) -> Vec<BrokerHistoryEvent> {
-    // Sort "lost" events last, so that deduplication drops them: a broker that missed a graceful
-    // shutdown notice reports the peer as lost.
-    events.sort_by_key(|it| (it.kind == "lost", it.time_ms));
-    let mut seen = BTreeSet::new();
-    events.retain(|it| {
-        it.member
-            .is_none_or(|id| seen.insert((id, it.kind == "started")))
-    });
+    // A broker process keeps its id when it rejoins, so only events without a start in between are
+    // the same departure.
+    events.sort_by_key(|it| (it.member, it.time_ms));
+    let is_start = |it: &BrokerHistoryEvent| it.kind == "started";
+    let same = events
+        .chunk_by(|a, b| a.member.is_some() && a.member == b.member && is_start(a) == is_start(b));
+    // A broker that missed the notice of a graceful shutdown reports the peer as lost.
+    let first = same.filter_map(|all| all.iter().min_by_key(|it| it.kind == "lost"));
+    let mut events: Vec<_> = first.cloned().collect();
     events.sort_by_key(|it| (std::cmp::Reverse(it.time_ms), it.kind == "lost"));
     events.truncate(EVENTS);
     events
@@ -227,6 +228,32 @@ mod tests {
         assert_eq!(kinds(departure(true, Some(1))), ["gained", "left"]);
         let both = [departure(false, Some(3)), departure(true, Some(3))];
         assert_eq!(kinds(join(both.concat())), ["left"]);
+    }
+
+    #[test]
+    fn a_broker_that_rejoins_can_be_lost_again() {
+        let kinds = ["started", "lost", "started", "lost"];
+        let seen = |delay: u64| {
+            kinds
+                .iter()
+                .zip(0..)
+                .map(move |(kind, step)| BrokerHistoryEvent {
+                    time_ms: 100 * step + delay,
+                    member: Some(2),
+                    ..BrokerHistoryEvent::new(kind, "b")
+                })
+        };
+        let joined = join(seen(7).chain(seen(0)).collect());
+        let joined = Vec::from_iter(joined.iter().map(|it| (it.kind.as_str(), it.time_ms)));
+        assert_eq!(
+            joined,
+            [
+                ("lost", 300),
+                ("started", 200),
+                ("lost", 100),
+                ("started", 0)
+            ]
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The web UI's data about a broker's process, and about its use of the metadata store and the
 //! object store.
 
+use super::cluster::is_of_metadata_store;
 use super::journal;
 use crate::{ApiState, BrokerMetricsSnapshot};
 use serde_json::{Value, json};
@@ -39,7 +40,7 @@ fn bucket(status: &vela_object_store::BucketStatus) -> Value {
         "failed": requests.iter().map(|it| it.failed).sum::<u64>(),
         "uploaded": status.uploaded_bytes,
         "downloaded": status.downloaded_bytes,
-        "error": status.failure,
+        "error": status.failure.as_ref().filter(|it| !is_of_metadata_store(it)),
     })
 }
 
