@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pulsar
 import pytest
@@ -61,7 +62,13 @@ def raw(broker: BrokerProcess) -> Iterator[RawConnection]:
 
 
 @pytest.fixture
-def page(browser: Browser, broker: BrokerProcess) -> Iterator[Page]:
+def context_options(broker: BrokerProcess) -> dict[str, Any]:
+    """The options of the browser's context, for tests to override."""
+    return {"base_url": broker.admin}
+
+
+@pytest.fixture
+def page(browser: Browser, context_options: dict[str, Any]) -> Iterator[Page]:
     """A tab. The test fails if a script throws, the security policy is violated, or a cookie is set."""
     faults: list[str] = []
 
@@ -70,7 +77,7 @@ def page(browser: Browser, broker: BrokerProcess) -> Iterator[Page]:
         if message.type == "error" and "/admin/v2/" not in message.location["url"]:
             faults.append(message.text)
 
-    with browser.new_context(base_url=broker.admin, timezone_id="Africa/Johannesburg") as context:
+    with browser.new_context(timezone_id="Africa/Johannesburg", **context_options) as context:
         context.set_default_timeout(LIMIT_MS)
         page = context.new_page()
         page.on("pageerror", lambda error: faults.append(str(error)))

@@ -1,5 +1,7 @@
 """Finding and using the parts of the page."""
 
+from re import Pattern
+
 from playwright.sync_api import Locator, Page, expect
 
 BOTH = ("dark", "light")
@@ -36,3 +38,22 @@ def press(page: Page, control: Locator) -> None:
             return page.keyboard.press("Enter")
         page.keyboard.press("Tab")
     raise AssertionError(f"Tab does not reach {control}")
+
+
+def sign_in(page: Page, token: str, address: str = "/") -> None:
+    page.goto(address)
+    page.get_by_label("Token", exact=True).fill(token)
+    confirm(page, "Sign in")
+
+
+def act(page: Page, opener: str, forecast: str | Pattern[str], report: str | Pattern[str], option: str = "", **fields: str) -> None:
+    """Does what a button offers, and checks what the page says before and after. `fields` are found by a word of their label."""
+    button(page, opener).click()
+    dialog = page.get_by_role("dialog")
+    if option:
+        dialog.get_by_label(option).check()
+    for label, value in fields.items():
+        dialog.locator("label.field", has_text=label).locator("input").fill(value)
+    expect(dialog.locator(".forecast")).to_have_text(forecast)
+    confirm(page, opener.split()[0])
+    expect(page.locator("#toast")).to_have_text(report)

@@ -39,9 +39,7 @@ def test_a_backlog_of_batches_is_shown_in_messages_and_by_age(page, broker, raw,
     expect(column(page, "Oldest").last).to_have_text("3 h")
     look("subscriptions", BOTH)
     page.keyboard.type("/BILL\n")
-    expect(column(page, "Subscription")).to_have_count(1)
-    expect(column(page, "Topic").get_by_role("link")).to_be_focused()
-    page.keyboard.press("Enter")
+    expect(page.get_by_role("heading", level=1)).to_have_text("orders")
     expect(region(page, "Backlog")).to_contain_text("1,238 messages")
     # The topic's counters are gone, as after a restart or a move.
     assert admin(broker, "PUT", f"{admin_path(ORDERS)}/unload")[0] == 204

@@ -1,18 +1,24 @@
 """The page of a broker in a cluster."""
 
+import base64
 import os
 import re
 import signal
+import time
 from pathlib import Path
 
+import pulsar
 import pytest
 from playwright.sync_api import expect
 
-from controls import BOTH, button, column, confirm, link, region
+from controls import BOTH, act, button, column, confirm, link, region, sign_in
 from harness.cluster import SUITE_FLAGS, cluster_with_minio, folder_for_a_server
+from harness.polling import eventually
 from harness.postgres import DECLARED_REPLICATED, PASSWORD, Postgres
 from helpers.database_faults import QUICK_RETURN, restart_primary
+from helpers.secured import Secured
 from publishing import make_partitions
+from tokens import SecretKey
 
 
 @pytest.fixture
@@ -99,3 +105,102 @@ def test_the_store_of_the_journals_is_shown_with_its_outage_and_its_missing_stan
             assert PASSWORD not in page.content()
             look("cluster-journal-outage")
         expect(events).to_contain_text("switched its journal back")
+
+
+def end_lease(cluster, broker):
+    """Has etcd declare a broker lost."""
+    etcd, everything = cluster.etcd.members[0], base64.b64encode(b"\0").decode()
+    keys = etcd.call("kv/range", {"key": everything, "range_end": everything})["kvs"]
+    [lease] = {it["lease"] for it in keys if "lease" in it and broker.name.encode() in base64.b64decode(it.get("value", ""))}
+    etcd.call("lease/revoke", {"ID": lease})
+
+
+@pytest.mark.long
+class TestOutages:
+    @pytest.fixture
+    def cluster(self, tmp_path):
+        flags = [*SUITE_FLAGS, "--backup-interval-seconds=1", "--metadata-store-session-timeout-millis=20000"]
+        with cluster_with_minio(Path(os.environ["VELA_BIN"]), tmp_path, flags) as made:
+            yield made.start()
+
+    def test_an_outage_of_etcd_is_not_blamed_on_the_bucket(self, page, cluster, look):
+        page.goto("/#/cluster")
+        expect(region(page, "Bucket")).to_contain_text("3 of 3 brokers")
+        cluster.etcd.members[0].kill()
+        waiting = region(page, "What is waiting")
+        expect(waiting).to_contain_text("restore points")
+        expect(region(page, "Metadata store").locator(".badge")).to_have_text("failing")
+        expect(region(page, "Bucket").locator(".badge")).to_have_text("ok")
+        expect(waiting).not_to_contain_text("check the bucket")
+        look("cluster-etcd")
+
+    def test_a_broker_that_is_lost_twice_has_the_time_of_the_second_loss(self, page, cluster):
+        leader, witness, lost = cluster.by_age()
+        own_id = cluster.ids()[lost]
+        # While the leader begins no takeover, the broker rejoins as the same member.
+        leader.signal(signal.SIGSTOP)
+        end_lease(cluster, lost)
+        eventually(lambda: witness.metric("vela_cluster_brokers") == 2)
+        eventually(lambda: witness.metric("vela_cluster_brokers") == 3)
+        leader.signal(signal.SIGCONT)
+        assert cluster.ids()[lost] == own_id
+        page.goto(f"{witness.admin}/#/cluster")
+        losses = region(page, "Recent events").get_by_role("listitem").filter(has_text=f"{lost.name} was lost")
+        expect(losses).to_have_count(1)
+        lost.signal(signal.SIGSTOP)
+        expect(page.get_by_text("1 broker does not answer")).to_be_visible()
+        lost.kill()
+        second = time.monotonic()
+        end_lease(cluster, lost)
+        page.reload()
+        expect(losses).to_have_count(2)
+        seconds = re.search(r"was lost (\d+) s ago", page.get_by_text("has not returned").inner_text())[1]
+        assert int(seconds) <= time.monotonic() - second
+
+
+@pytest.mark.long
+class TestTokensAndPostgres:
+    @pytest.fixture
+    def key(self, tmp_path):
+        return SecretKey(tmp_path)
+
+    @pytest.fixture
+    def cluster(self, tmp_path, key):
+        flags = [*SUITE_FLAGS, *key.arguments, "--authorization-enabled", "--super-user-roles=super"]
+        with (folder_for_a_server() as data, Postgres(data, standbys=0) as database,
+              cluster_with_minio(Path(os.environ["VELA_BIN"]), tmp_path, flags, database=database) as made):
+            for _ in range(2):
+                made.add().start()
+            yield made
+
+    def test_each_role_sees_and_changes_the_topics_of_all_brokers(self, page, cluster, broker, key):
+        secured = Secured(broker, key)
+
+        def are_shared():
+            shards = secured.do("GET", "/admin/v2/brokers/shards")["shards"]
+            return sum(each["broker"] == broker.name for each in shards) == len(shards) / 2
+
+        eventually(are_shared, pause=0.2)
+        secured.do("PUT", "/admin/v2/tenants/shop", {"adminRoles": ["owner"], "allowedClusters": ["standalone"]})
+        secured.do("PUT", "/admin/v2/namespaces/shop/eu")
+        secured.do("PUT", "/admin/v2/persistent/shop/eu/orders/partitions", 8)
+        secured.do("PUT", "/admin/v2/persistent/shop/eu/orders/subscription/billing")
+        client = pulsar.Client(broker.url, authentication=pulsar.AuthenticationToken(key.token("owner")),
+                               logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error))
+        producer = client.create_producer("shop/eu/orders")
+        for _ in range(24):
+            producer.send(b"x")
+        client.close()
+
+        sign_in(page, key.token("super"), "/#/cluster")
+        expect(region(page, "Metadata store")).to_contain_text("2 of 2 brokers")
+        expect(region(page, "Journal store")).to_contain_text("2 of 2 brokers")
+        assert PASSWORD not in page.content()
+        button(page, "Sign out").click()
+        expect(page.get_by_role("dialog")).to_be_visible()
+        sign_in(page, key.token("owner"), "/#/topic?name=shop/eu/orders")
+        expect(column(region(page, "Subscriptions"), "Backlog")).to_have_text("24")
+        for each in cluster.brokers:
+            expect(column(region(page, "Partitions"), "Broker").filter(has_text=each.name).first).to_be_visible()
+        act(page, "Skip billing", "This discards 24 messages.", "Skipped 24 messages of billing", "The whole backlog")
+        expect(link(page, "Cluster")).to_have_count(0)

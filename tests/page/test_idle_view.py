@@ -20,3 +20,5 @@ def test_a_search_names_the_idle_topics(page, broker):
     page.goto("/#/topics?search=VOICE")
     expect(link(page, "public/default/invoices")).to_be_visible()
     expect(link(page, "public/default/orders")).to_have_count(0)
+    page.get_by_role("searchbox").press("Enter")
+    expect(page.get_by_role("heading", level=1)).to_have_text("invoices")

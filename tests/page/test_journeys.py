@@ -67,8 +67,6 @@ def test_free_a_stuck_subscription_by_keyboard(page, broker, client, look):
     page.goto("/")
     expect(region(page, "What is waiting")).to_contain_text("too many unacknowledged messages (4, limit 4)")
     page.keyboard.type("/ORD\n")
-    expect(page.get_by_role("link", name="orders")).to_be_focused()
-    page.keyboard.press("Enter")
     expect(region(page, "Consumers").locator("[data-label=Unacked]")).to_have_text("4")
     expect(region(page, "Consumers").locator("[data-label=Permits]")).to_have_text("996")
     look("topic", BOTH)
@@ -164,7 +162,8 @@ def test_a_partitioned_topic_is_one_topic(page, broker, client, look):
     dialog.get_by_label("Age in minutes").fill("30")
     confirm(page, "Skip")
     button(page, "Skip archive").click()
-    dialog.get_by_label("The whole backlog (now 60 messages)").check()
+    dialog.get_by_label("The whole backlog").check()
+    expect(dialog).to_contain_text("This discards 60 messages")
     confirm(page, "Skip")
     expect(column(subscriptions, "Backlog")).to_have_text(["0", "0"])
     button(page, "Reset archive").click()
@@ -176,7 +175,7 @@ def test_a_partitioned_topic_is_one_topic(page, broker, client, look):
     link(page, "orders").click()
     expect(column(subscriptions, "Backlog")).to_have_text(["60", "0"])
     button(page, "Delete archive").click()
-    expect(dialog).to_contain_text("on every partition, with its backlog of 60 messages")
+    expect(dialog).to_contain_text(re.compile("on every partition.*This discards 60 messages"))
     look("delete")
     confirm(page, "Delete")
     expect(column(subscriptions, "Subscription")).to_have_text(["billing"])
@@ -240,9 +239,9 @@ def test_every_policy_is_set_inherited_and_removed(page, broker, client, look):
     changes = {
         "Retention": ({"Minutes": "10080", "MiB": "-1"}, "7 days"),
         "Message TTL": ({"Seconds": "7200"}, "2 hours"),
-        "Backlog quota by size": ({"Bytes": "0", "At the limit": "producers get an error"}, "0 B, then producers get an error"),
+        "Backlog quota by size": ({"Size": "0", "At the limit": "producers get an error"}, "0 B, then producers get an error"),
         "Backlog quota by age": ({"Seconds": "60"}, "1 minute, then producers wait"),
-        "Compaction": ({"Bytes": "2048"}, "After 2.0 KiB"),
+        "Compaction": ({"Size": "2048"}, "After 2.0 KiB"),
         "Deletion of inactive topics": (
             {"Deletion": "On", "Seconds": "86400"}, "After 1 day without clients, if the topic has no subscriptions"),
         "Publish rate": ({"Messages": "100"}, "100 messages per second"),
@@ -250,7 +249,7 @@ def test_every_policy_is_set_inherited_and_removed(page, broker, client, look):
         "Deduplication": ({"Deduplication": "On"}, "On"),
         "Schema compatibility": ({"Strategy": "BACKWARD"}, "BACKWARD"),
         "Dispatch rate of the topic": ({"Messages": "5", "Period": "60"}, "5 messages per minute"),
-        "Dispatch rate of a subscription": ({"Bytes": "1024"}, "1.0 KiB per second"),
+        "Dispatch rate of a subscription": ({"Size": "1024"}, "1.0 KiB per second"),
         "Consumers": ({"Consumers": "4"}, "4"),
         "Unacknowledged per consumer": ({"Messages": "10"}, "10"),
         "Unacknowledged per subscription": ({"Messages": "20"}, "20"),

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 from certificates import openssl
-from controls import BOTH, button, column, confirm, link, press, region
+from controls import BOTH, button, column, confirm, link, press, region, sign_in
 from helpers.secured import Secured
 from tokens import SecretKey
 
@@ -55,12 +55,6 @@ def test_sign_in_by_token_and_by_password(page, key, look):
     enter("Password", PASSWORD)
     expect(page.get_by_role("heading", level=1)).to_have_text("orders")
     assert page.evaluate("sessionStorage.length + localStorage.length") == 0
-
-
-def sign_in(page, token, address="/"):
-    page.goto(address)
-    page.get_by_label("Token", exact=True).fill(token)
-    confirm(page, "Sign in")
 
 
 @pytest.fixture
@@ -144,6 +138,71 @@ def test_a_read_only_role_sees_all_tenants_and_no_action(page, key, tenants):
     expect(page.get_by_role("main").get_by_role("button")).to_have_text(["Peek"])
     button(page, "Peek archive").click()
     expect(column(page, "Value")).to_have_text(["an order"])
+
+
+def test_a_read_only_role_returns_to_all_tenants_and_changes_only_its_own(page, key, tenants):
+    assert tenants.call("admin", "POST", "/admin/v2/tenants/tools", {"adminRoles": ["viewer"], "allowedClusters": ["standalone"]})[0] == 204
+    sign_in(page, key.token("viewer"), "/#/tenants")
+    buttons, menu = page.get_by_role("main").get_by_role("button"), page.get_by_label("Tenant", exact=True)
+    expect(link(page, "shop")).to_be_visible()
+    expect(buttons).to_have_count(0)
+    link(page, "shop").click()
+    expect(column(page, "Namespace")).to_contain_text(["shop/eu"])
+    expect(buttons).to_have_count(0)
+    menu.select_option("tools")
+    expect(buttons).to_have_text(["Create namespace"])
+    menu.select_option("All tenants")
+    expect(link(page, "shop-rival/eu")).to_be_visible()
+    expect(buttons).to_have_count(0)
+    link(page, "tools/eu").click()
+    expect(button(page, "Delete namespace")).to_be_visible()
+    page.goto("/#/topic?name=shop/eu/orders")
+    expect(buttons).to_have_text(["Peek"])
+
+
+def expect_empty_page(page):
+    """Nothing is left but the dialog that asks for credentials."""
+    expect(page.get_by_role("dialog").get_by_role("heading")).to_have_text(["Sign in"])
+    expect(page.get_by_role("dialog")).to_contain_text("have expired")
+    expect(page.locator("main")).to_be_empty()
+    assert not re.search("shop|an order|owner", page.locator("body").text_content() + page.title())
+
+
+def test_nothing_stays_on_the_page_when_the_token_expires(page, key, tenants):
+    def open_message():
+        column(page, "Message ID").get_by_role("button").click()
+        expect(page.get_by_role("dialog")).to_contain_text("an order")
+
+    def pause():
+        expect(column(page, "Topic").first).to_contain_text("shop")
+        button(page, "Pause").click()
+
+    def change_admins():
+        button(page, "Admins of shop").click()
+        expect(page.get_by_label("Admin roles")).to_have_value("owner")
+
+    page.clock.install()
+    for address, leave_open in ("topic?name=shop/eu/orders&tab=messages", open_message), ("", pause), ("tenants", change_admins):
+        sign_in(page, key.token("admin", expires_in=600), f"/#/{address}")
+        leave_open()
+        # The broker still accepts the token, so no request can have told the page.
+        page.clock.fast_forward(601_000)
+        expect_empty_page(page)
+        assert page.evaluate("sessionStorage.length") == 0
+        page.reload()
+
+
+def test_a_denial_clears_the_page_for_a_lesser_role(page, key, tenants):
+    sign_in(page, key.token("admin"), "/#/tenants")
+    button(page, "Admins of shop").click()
+    expect(page.get_by_label("Admin roles")).to_have_value("owner")
+    page.route("**/admin/v2/**", lambda route: route.fulfill(status=401))
+    expect_empty_page(page)
+    page.unroute("**/admin/v2/**")
+    page.get_by_label("Token", exact=True).fill(key.token("app"))
+    page.keyboard.press("Enter")
+    expect(page.locator("#account")).to_have_attribute("title", "Signed in as app")
+    expect_empty_page(page)
 
 
 def test_any_other_role_opens_its_own_topics(page, key, tenants, look):

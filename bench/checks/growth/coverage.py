@@ -102,7 +102,8 @@ KEEP_NOTHING = {
             {subscription}/dispatchRate offloadPolicies permissions compaction partitioned-stats internal-info backlog internalStats
             partitioned-internalStats subscriptions subscription/{subscription}/properties getMessageIdByIndex offload examinemessage
             subscription/{subscription}/position/{position} ledger/{ledger}/entry/{entry} replication
-            subscription/{subscription}/scheduled"""),
+            subscription/{subscription}/scheduled countMessages subscription/{subscription}/countMessages"""),
+        *under("GET scalable/NAME/", "countMessages subscriptions/{subscription}/countMessages"),
         *under("GET scalable/", "{tenant}/{namespace} NAME/permissions NAME/stats NAME/subscriptions-overview NAME/segments/{id}/stats"),
         *under("GET /admin/v3/packages/{type}/{tenant}/", "{namespace} {namespace}/{package} {namespace}/{package}/{version}/metadata"),
         *under("GET schemas/NAME/", "schema schema/{version} schemas metadata"),

@@ -1,7 +1,7 @@
 // Backlogs in messages and by age. The broker stores a batch as one entry, and may only estimate the messages.
 
 import { h } from "./dom.js";
-import { count, duration, plural } from "./format.js";
+import { UNKNOWN, atLeast, count, duration, plural, sum } from "./format.js";
 
 const SIGNS = { about: "≈\xa0", atLeast: "≥\xa0" };
 const REMARKS = { about: "Estimated for", atLeast: "Not fully counted; at least" };
@@ -10,10 +10,14 @@ export const entries = (number) => plural(number, "entry", "entries");
 
 /** An estimate has no more digits than it deserves. */
 export function backlogText({ backlogMessages: messages, backlogPrecision: precision }, format = count) {
+  if (precision && !messages) return UNKNOWN;
   return (SIGNS[precision] ?? "") + format(precision === "about" ? Number(messages.toPrecision(2)) : messages);
 }
 
-export const backlogWords = (row) => `${backlogText(row)} ${row.backlogMessages === 1 ? "message" : "messages"}`;
+export function backlogWords(row) {
+  const text = backlogText(row);
+  return `${text === UNKNOWN ? "an unknown number of" : text} ${row.backlogMessages === 1 ? "message" : "messages"}`;
+}
 
 export const BACKLOG = {
   label: "Backlog",
@@ -25,7 +29,28 @@ export const BACKLOG = {
 export const OLDEST = {
   label: "Oldest",
   key: "backlogAgeMs",
-  cell: (row) => (row.backlogAgeMs ? duration(row.backlogAgeMs) : h("span.note", null, row.msgBacklog ? "?" : "–")),
+  cell(row) {
+    const isPartial = row.backlogPrecision === "atLeast";
+    if (row.backlogAgeMs) return isPartial ? atLeast(row.backlogAgeMs, duration) : duration(row.backlogAgeMs);
+    return h("span.note", null, row.msgBacklog || isPartial ? UNKNOWN : "–");
+  },
+};
+
+/**
+ * Whether a row's unacknowledged messages may be an estimate. For Exclusive and Failover subscriptions, the broker
+ * knows only the entries, and uses their average batch. The rows of lists have no `type`.
+ */
+export const isUnackedRough = ({ type, unackedMessages: held, backlogMessages, msgBacklog }) =>
+  held > 0 && held !== backlogMessages && Math.max(held, backlogMessages) > msgBacklog && !["Shared", "Key_Shared", "QUEUE"].includes(type);
+
+/** A row that stands for subscriptions, or for a consumer of one, says itself whether it `isRough`. */
+export const unackedText = (row, format = count) =>
+  ((row.isRough ?? isUnackedRough(row)) && row.unackedMessages ? SIGNS.about : "") + format(row.unackedMessages);
+
+export const UNACKED = {
+  label: "Unacked",
+  key: "unackedMessages",
+  cell: (row) => h(row.unackedMessages ? "span" : "span.note", null, unackedText(row)),
 };
 
 /** The figures of a backlog that has `msgBacklog` entries now, from its `row` in a snapshot of some seconds ago. */
@@ -42,6 +67,8 @@ export function currentBacklog(msgBacklog, row) {
 
 export const totalBacklog = (rows) => ({
   backlogMessages: rows.reduce((sum, row) => sum + row.backlogMessages, 0),
+  unackedMessages: sum(rows, "unackedMessages"),
+  isRough: rows.some(isUnackedRough),
   backlogAgeMs: rows.reduce((most, row) => Math.max(most, row.backlogAgeMs), 0),
   backlogPrecision: ["atLeast", "about"].find((each) => rows.some((row) => row.backlogPrecision === each)),
 });

@@ -42,7 +42,7 @@ function shardsCard({ brokers, shards }) {
   const button = (row) => h(row.movingTo ? "button.slowed" : "button", {
     onclick: () => moveShard(row, brokers),
     disabled: brokers.length < 2 || access.readOnly,
-    title: `Writes ${bytes(row.bytesPerSecond ?? 0)}/s`,
+    title: `Writes ${bytes(row.bytesPerSecond)}/s`,
     "aria-label": `Move shard ${row.shard}`,
     "data-key": `shard ${row.shard}`,
   }, String(row.shard));

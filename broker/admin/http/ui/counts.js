@@ -54,5 +54,6 @@ function corrected(count, more) {
 export function forecastText({ discarded, replayed, error }, isReset = false) {
   const amount = (count) => (isNone(count) ? "no message" : inWords(count));
   if (error) return `The messages cannot be counted: ${error.message}`;
-  return `This discards ${amount(discarded)}${isReset ? `, and delivers ${amount(replayed)} again` : ""}.`;
+  const again = isReset && amount(replayed).replace("message", "acknowledged message");
+  return `This discards ${amount(discarded)}${isReset ? `, and delivers ${again} again` : ""}.`;
 }

@@ -2,6 +2,8 @@
 
 import { h } from "./dom.js";
 
+const TYPING_MS = 250;
+
 let opened = 0;
 
 export function openDialog(title, ...content) {
@@ -12,6 +14,8 @@ export function openDialog(title, ...content) {
   dialog.showModal();
   return dialog;
 }
+
+export const closeDialogs = () => document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
 
 export function field(label, attributes) {
   const defaults = { required: true, autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
@@ -42,8 +46,37 @@ export function choice(name, legend, options) {
   return [h("fieldset", null, h("legend", null, legend), radios), groups];
 }
 
-/** Shows a form and calls `run` with its values. Errors stay in the dialog. Resolves to whether `run` succeeded. */
-export function confirm({ title, text, fields = [], verb, danger = false, run }) {
+/** Keeps `element` filled with the `preview` of a dialog's form. */
+function follow(dialog, element, preview) {
+  let asking, timer, shown;
+  const update = (wait) => {
+    const values = Object.fromEntries(new FormData(dialog.querySelector("form")));
+    const subject = JSON.stringify(preview.of?.(values) ?? null);
+    if (subject === shown) return;
+    shown = subject;
+    clearTimeout(timer);
+    asking?.abort();
+    const { signal } = (asking = new AbortController());
+    element.textContent = subject === "false" ? "" : "Counting messages…";
+    if (subject !== "false") {
+      timer = setTimeout(async () => {
+        const text = await preview.text(JSON.parse(subject), signal).catch((error) => error.message);
+        if (!signal.aborted) element.textContent = text;
+      }, wait);
+    }
+  };
+  for (const type of ["input", "change"]) dialog.addEventListener(type, () => update(TYPING_MS));
+  dialog.addEventListener("close", () => asking?.abort());
+  update(0);
+}
+
+/**
+ * Shows a form and calls `run` with its values. Errors stay in the dialog. Resolves to whether `run` succeeded.
+ * A `preview` says beforehand what `run` would do: `of(values)` picks what that depends on, or is false while the
+ * values are incomplete, and `text(picked, signal)` resolves to a sentence.
+ */
+export function confirm({ title, text, fields = [], preview, verb, danger = false, run }) {
+  const forecast = preview && h("p.forecast", { "aria-live": "polite" });
   const problem = h("p.problem", { role: "alert" });
   const submit = h(danger ? "button.danger" : "button.primary", null, verb);
   // Where data can be lost, a second press of Enter must not be enough.
@@ -65,7 +98,8 @@ export function confirm({ title, text, fields = [], verb, danger = false, run })
     submit.ariaDisabled = null;
   };
   const buttons = h("div.buttons", null, cancel, submit);
-  const dialog = openDialog(title, h("form", { onsubmit }, h("p", null, text), fields, problem, buttons));
+  const dialog = openDialog(title, h("form", { onsubmit }, h("p", null, text), fields, forecast, problem, buttons));
+  if (preview) follow(dialog, forecast, preview);
   return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "done")));
 }
 

@@ -1,16 +1,23 @@
 // The disk: how much room is left, how fast it goes, and which topics hold it.
 
 import { h } from "./dom.js";
-import { bytes, count, duration, plural, sentence } from "./format.js";
+import { UNKNOWN, bytes, count, duration, plural, sentence } from "./format.js";
 import { list } from "./session.js";
 import { TOPIC_NAME } from "./topics.js";
-import { card, empty, figure, heading, href, meter, namespaceLink, remember, table, tile } from "./widgets.js";
+import { card, empty, figure, heading, href, meter, namespaceLink, remember, storedFigure, table, tile } from "./widgets.js";
 
 const SHOWN = 10;
 /** Below this part of the volume, the room counts as low. */
 const LOW = 0.1;
 /** A trend needs samples over this time. */
 const TREND_MS = 10_000;
+/**
+ * The broker visits all idle topics to find their sizes. So those are reused for a multiple of the time that this takes,
+ * and `IDLE_MS` longer while the number of idle topics stays the same.
+ */
+const [IDLE_FACTOR, IDLE_MS] = [10, 10_000];
+
+const perSecond = (value) => (value === null ? UNKNOWN : `${bytes(value)}/s`);
 
 /**
  * The figures at the top. A sample has the fields of `disk` in the broker's overview, and the totals of all topics. A
@@ -23,7 +30,7 @@ const TILES = [
   { label: "To sort and merge", key: "mergePending", format: bytes, note: () => "in the background" },
   { label: "Offloaded", key: "offloaded", format: bytes, note: () => "of files only in the bucket" },
   { label: "Backup lag", key: "backupLagMs", format: duration, note: () => "since the last restore point" },
-  { label: "Incoming", key: "msgThroughputIn", format: (value) => `${bytes(value)}/s`, note: () => "of messages" },
+  { label: "Incoming", key: "msgThroughputIn", format: perSecond, note: () => "of messages", always: true },
 ];
 
 /** The cards below the figures. Each gets the view's data, and may return null. */
@@ -32,25 +39,45 @@ const CARDS = [volume, largestTopics, largestNamespaces];
 const history = [];
 
 export function disk() {
+  let idle;
   return {
     title: "Disk",
     async load(signal) {
-      const [topics, namespaces] = await Promise.all([
+      let [topics, namespaces] = await Promise.all([
         list("", { sort: "storageSize" }, signal),
         list("", { sort: "storageSize", group: "namespace" }, signal),
       ]);
+      const mark = `${topics.idle} ${topics.totals.idleParts}`;
+      if (!topics.idle && !topics.totals.idleParts) idle = undefined;
+      else if (!idle || performance.now() > idle.until + (idle.mark === mark ? IDLE_MS : 0)) {
+        const began = performance.now();
+        topics = await list("", { sort: "storageSize", withIdle: true }, signal);
+        idle = { mark, rows: topics.largestIdle, until: began + IDLE_FACTOR * (performance.now() - began) };
+      }
       const sample = { ...topics.totals, ...topics.broker.disk, timeMs: topics.timeMs };
       remember(history, sample);
-      return { sample, topics: topics.rows, namespaces: namespaces.rows };
+      return { sample, topics: withIdle(topics.rows, idle?.rows ?? []), hasIdle: Boolean(idle), namespaces: namespaces.rows };
     },
     draw: (data) => [
       heading("Disk", "The volume of the data directory"),
       diskWarnings(data.sample),
-      h("div.tiles", null, TILES.filter(({ key }) => Number.isFinite(data.sample[key]))
+      h("div.tiles", null, TILES.filter(({ key, always }) => always || Number.isFinite(data.sample[key]))
         .map((each) => tile(history, { ...each, note: each.note(data.sample) }))),
       CARDS.map((draw) => draw(data)),
     ],
   };
+}
+
+/** Adds the sizes of idle topics and partitions to the rows of the loaded ones, and sorts them by size. */
+function withIdle(loaded, idle) {
+  const rows = new Map(loaded.map((row) => [row.name, row]));
+  for (const { name, storageSize, parts, loaded: known } of idle) {
+    const row = rows.get(name) ?? known ?? { name, storageSize: 0, backlogSize: null, msgThroughputIn: 0 };
+    // A topic that has been loaded since has its whole size already.
+    if (rows.has(name) && !row.idleParts) continue;
+    rows.set(name, { ...row, storageSize: row.storageSize + storageSize, sizedParts: parts });
+  }
+  return [...rows.values()].sort((a, b) => b.storageSize - a.storageSize);
 }
 
 export function diskWarnings({ size, room, failure, backupFailure }) {
@@ -98,25 +125,29 @@ function volume({ sample }) {
       [h("dt", null, h(`span.swatch.${kind}`), label), h("dd", null, bytes(value))]))));
 }
 
-function largest(title, view, first, rows, total) {
+const STORED = storedFigure("Stored", "storageSize", bytes);
+
+function largest(title, view, first, rows, total, note) {
   const share = (row) => [
     meter([["inbound", row.storageSize]], total),
     h("span.percent", null, `${count((100 * row.storageSize) / total)} %`),
   ];
   const columns = [
     first,
-    figure("Stored", "storageSize", bytes),
-    figure("In backlogs", "backlogSize", bytes),
-    figure("Incoming", "msgThroughputIn", (value) => `${bytes(value)}/s`),
+    { label: "Stored", cell: (row) => STORED.cell({ ...row, idleParts: row.idleParts - (row.sizedParts ?? 0) }) },
+    storedFigure("In backlogs", "backlogSize", bytes),
+    figure("Incoming", "msgThroughputIn", perSecond),
     { label: "Share", cell: share },
   ];
   const stored = rows.filter((row) => row.storageSize > 0).slice(0, SHOWN);
   return card(title, h("a", { href: href(view, { sort: "storageSize" }) }, `All ${view}`),
-    stored.length ? table(columns, stored) : empty("No messages are stored."));
+    stored.length ? table(columns, stored) : !total && empty("No messages are stored."),
+    note && h("p.note.foot", null, note));
 }
 
-function largestTopics({ topics, sample }) {
-  return largest("Largest topics", "topics", TOPIC_NAME, topics, sample.storageSize);
+function largestTopics({ topics, hasIdle, sample }) {
+  const note = hasIdle && "Idle topics and partitions are included only if they store at least 1 MiB.";
+  return largest("Largest topics", "topics", TOPIC_NAME, topics, sample.storageSize, note);
 }
 
 function largestNamespaces({ namespaces, sample }) {

@@ -4,17 +4,40 @@
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0, signDisplay: "negative" });
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1, signDisplay: "negative" });
 
-export const count = (value) => whole.format(value ?? 0);
-export const rate = (value) => (value >= 100 && value < 10_000 ? whole : compact).format(value ?? 0);
+/** What stands for a figure that is not known. */
+export const UNKNOWN = "?";
+const ifKnown = (format) => (value) => (Number.isFinite(value) ? format(value) : UNKNOWN);
+
+export const count = ifKnown(whole.format);
+export const rate = ifKnown((value) => (value > 0 && value < 0.05 ? "<\xa00.1"
+  : (value >= 100 && value < 10_000 ? whole : compact).format(value)));
 export const plural = (value, one, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;
 
 export const sum = (list, key) => list.reduce((total, each) => total + (each[key] ?? 0), 0);
 
-export function bytes(value = 0) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  const power = Math.min(units.length - 1, Math.floor(Math.log2(Math.max(value, 1)) / 10));
-  return `${(value / 1024 ** power).toFixed(power ? 1 : 0)} ${units[power]}`;
+const SIZES = ["B", "KiB", "MiB", "GiB", "TiB"];
+
+export const bytes = ifKnown((value) => {
+  const power = Math.min(SIZES.length - 1, Math.floor(Math.log2(Math.max(value, 1)) / 10));
+  return `${(value / 1024 ** power).toFixed(power ? 1 : 0)} ${SIZES[power]}`;
+});
+
+/** A size in the largest unit that it is a multiple of, for a form. */
+export function exactSize(value) {
+  const power = SIZES.findLastIndex((_, power) => value > 0 && value % 1024 ** power === 0);
+  return power > 0 ? `${value / 1024 ** power} ${SIZES[power]}` : `${value}`;
 }
+
+/** The bytes of a size such as 512, 10M or 1.5 GiB. As in the broker's settings, all units are powers of 1,024. */
+export function parseSize(text) {
+  const [, number, unit = ""] = /^(-?\d+(?:\.\d+)?)\s*(?:([KMGT])(?:i?B)?|B)?$/i.exec(text.trim()) ?? [];
+  const size = Math.round(number * 1024 ** ["", "K", "M", "G", "T"].indexOf(unit.toUpperCase()));
+  if (!Number.isSafeInteger(size)) throw new Error(`“${text}” is not a size. Write one like 500 MiB or 10G.`);
+  return size;
+}
+
+/** A figure that may lack a part. */
+export const atLeast = (value, format) => (value ? `≥\xa0${format(value)}` : UNKNOWN);
 
 export function duration(ms) {
   const units = [[86_400_000, "days"], [3_600_000, "h"], [60_000, "min"]];
@@ -27,6 +50,9 @@ export function time(ms) {
   const local = new Date(ms - 60_000 * new Date(ms).getTimezoneOffset());
   return Number.isNaN(local.getTime()) ? String(ms) : local.toISOString().replace("T", " ").replace("Z", "");
 }
+
+/** The names in a text, which commas or lines separate. */
+export const names = (text) => text.split(/[,\n]/).map((name) => name.trim()).filter(Boolean);
 
 export const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}${text.endsWith(".") ? "" : "."}`;
 

@@ -7,7 +7,7 @@ import { eventsCard, lossWarnings } from "./events.js";
 import { bytes, count, duration, plural, rate, sentence, sum } from "./format.js";
 import { list } from "./session.js";
 import { formatCard } from "./upgrade.js";
-import { badge, card, empty, facts, findings, heading, name } from "./widgets.js";
+import { badge, card, empty, facts, findings, heading, name, silenceWarning } from "./widgets.js";
 
 const OF_BUCKET = /^(backup|bucket|journal|objects|sweep|upload)-/;
 
@@ -17,7 +17,7 @@ export function health(title) {
   return {
     title,
     async load(signal) {
-      const { broker, totals, timeMs, storageFormat } = await list("", {}, signal);
+      const { broker, totals, timeMs, storageFormat, silentBrokers } = await list("", {}, signal);
       const { vitals, cores, disk: { backupLagMs } } = broker;
       const brokers = broker.cluster?.brokers ??
         [{ name: location.host, vitals, totals, backupLagMs, connections: sum(cores, "connections") }];
@@ -25,7 +25,7 @@ export function health(title) {
         const known = readings.get(id) ?? [];
         return [id, known[0]?.timeMs === timeMs ? known : [{ ...vitals.bucket, timeMs }, known[0]]];
       }));
-      return { ...broker, brokers, timeMs, storageFormat };
+      return { ...broker, brokers, timeMs, storageFormat, silentBrokers };
     },
     draw(data) {
       const { cluster, brokers, why, timeMs } = data;
@@ -34,6 +34,7 @@ export function health(title) {
         heading(title,
           cluster ? `${plural(brokers.length, "broker")} · ${plural(cluster.shards.length, "shard")}` : "A single broker"),
         cluster ? lossWarnings(data, timeMs) : diskWarnings(data.disk),
+        silenceWarning(data),
         problems.length > 0 && card("What is waiting", null, findings(problems)),
         brokersCard(brokers, timeMs),
         h("div.halves", null, cluster && etcdCard(brokers), bucketCard(brokers, [...readings.values()], problems)),

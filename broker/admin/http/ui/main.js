@@ -2,14 +2,14 @@
 // has `still` is loaded again only after a change, and `close()` is called when a view is left.
 
 import { isSignedIn, signIn, signOut } from "./api.js";
-import { choice, confirm, field } from "./dialog.js";
+import { choice, closeDialogs, confirm, field, toast } from "./dialog.js";
 import { disk } from "./disk.js";
 import { h, render } from "./dom.js";
 import { parseTopic } from "./format.js";
 import { health } from "./health.js";
 import { namespace, namespaces } from "./namespaces.js";
 import { overview } from "./overview.js";
-import { access, defaultTenant, forgetAccess, isWatched, loadAccess, updates } from "./session.js";
+import { access, clearAccess, defaultTenant, isWatched, loadAccess, updates } from "./session.js";
 import { subscriptions } from "./subscriptions.js";
 import { tenants } from "./tenants.js";
 import { topic } from "./topic.js";
@@ -20,6 +20,8 @@ import { empty, href } from "./widgets.js";
 /** The pause between an answer and the next request. Requests never overlap, however slow the connection is. */
 const REFRESH_MS = 2000;
 const TYPING_MS = 200;
+/** How often the expiry of the credentials is checked. One long timer would stand still while the computer sleeps. */
+const EXPIRY_MS = 500;
 const THEME = "vela.theme";
 const VIEWS = new Map(Object.entries({
   topics, topic, subscriptions, namespaces, namespace, tenants, disk, why,
@@ -40,6 +42,8 @@ const LINKS = {
 };
 /** The views of one item, and the list that each belongs to. */
 const LISTS = new Map(Object.entries({ topic: "topics", namespace: "namespaces" }));
+/** The views that no tenant narrows. */
+const OF_BROKER = ["tenants", "disk", "health", "cluster"];
 
 const [main, nav] = ["main", ".side nav"].map((selector) => document.querySelector(selector));
 const [search, tenantMenu, pause, theme, account, problem] =
@@ -71,11 +75,12 @@ function navigate() {
 /** Makes the view of the address. What it shows depends on the rights of the role, so those are loaded first. */
 function openView() {
   const { name, parameters } = current;
+  const owner = name === "topic" ? parseTopic(parameters.name ?? "").tenant : parameters.name?.split("/")[0];
   if (!LISTS.has(name)) tenant = name === "tenants" ? "" : parameters.tenant ?? defaultTenant();
-  else if (tenant || !access.seesAll) {
-    const owner = name === "topic" ? parseTopic(parameters.name ?? "").tenant : parameters.name?.split("/")[0];
-    tenant = access.tenants.includes(owner) ? owner : defaultTenant();
-  }
+  else if (tenant || !access.seesAll) tenant = access.visible.includes(owner) ? owner : defaultTenant();
+  const subject = LISTS.has(name) ? owner : !OF_BROKER.includes(name) && tenant;
+  // The style hides all buttons of the class `change`.
+  document.body.classList.toggle("read-only", Boolean(access.readOnly) && !access.tenants.includes(subject));
   const own = current;
   // A view may ask for this when it has been left, or before its first data are there.
   const redraw = () => own === current && own.data && draw();
@@ -89,16 +94,16 @@ function drawBar() {
   const { seesAll, broker } = access;
   const isSingle = seesAll && !broker;
   const ofBroker = { tenants: seesAll, disk: isSingle, health: isSingle, cluster: seesAll && !isSingle };
-  const links = Object.entries(LINKS).filter(([name]) => !name || (ofBroker[name] ?? hasLists));
+  const links = Object.entries(LINKS).filter(([name]) => !name || (OF_BROKER.includes(name) ? ofBroker[name] : hasLists));
   render(nav, links.map(([name, [label, d]]) => h("a", {
     href: href(name, { tenant }),
     "data-key": label,
     "aria-current": name === (LISTS.get(current.name) ?? current.name) && "page",
   }, h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d })), label)));
-  const choices = [...(access.seesAll ? [""] : []), ...access.tenants];
+  const choices = [...(access.seesAll ? [""] : []), ...access.visible];
   render(tenantMenu, choices.map((value) => h("option", { value }, value || "All tenants")));
   tenantMenu.value = tenant;
-  tenantMenu.hidden = access.tenants.length < 2 || Object.hasOwn(ofBroker, current.name);
+  tenantMenu.hidden = (access.visible.length < 2 && !(seesAll && tenant)) || OF_BROKER.includes(current.name);
   search.hidden = !hasLists;
   search.ariaLabel = `Search ${searchedList()}`;
   search.placeholder = `${search.ariaLabel}  ( / )`;
@@ -124,6 +129,29 @@ function report(text) {
   if (problem.textContent !== text) problem.textContent = text;
 }
 
+/** Takes everything off the screen that the credentials in use have brought there. */
+function clearPage() {
+  loading?.abort();
+  if (!signingIn) closeDialogs();
+  current.view?.close?.();
+  current = { name: current.name, parameters: current.parameters };
+  tenant = "";
+  clearAccess();
+  document.title = "Vela";
+  toast("");
+  drawBar();
+  draw();
+}
+
+function endExpiredSession() {
+  if (!(Date.now() >= access.expiresAt)) return;
+  clearPage();
+  // The dialog gives its reason only while the page is signed in.
+  askForCredentials();
+  signOut();
+  refresh();
+}
+
 async function refresh() {
   clearTimeout(refreshTimer);
   loading?.abort();
@@ -131,19 +159,34 @@ async function refresh() {
   const began = performance.now();
   const { data, error } = await load(signal).then((data) => ({ data }), (error) => ({ error }));
   if (signal.aborted) return;
-  if (!error || error.isDenied || error.status === 404) Object.assign(current, { data, time: new Date() });
+  if (error?.isDenied) return deny(error);
+  if (!error || error.status === 404) Object.assign(current, { data, time: new Date() });
   const age = current.data ? ` Showing the state of ${current.time.toLocaleTimeString()}.` : "";
   report(error ? error.message + age : "");
-  // A role without signing in is the anonymous one, or that of a certificate.
-  account.hidden = !isSignedIn() && !access.role && !error?.isDenied;
-  account.textContent = isSignedIn() ? "Sign out" : "Sign in";
-  account.title = access.role ? `Signed in as ${access.role}` : "";
-  if (error?.isDenied) askForCredentials();
-  if (!updates.paused && !error?.isDenied) {
+  drawAccount(false);
+  if (!updates.paused) {
     const wait = error ? REFRESH_MS : Math.max(REFRESH_MS, 2 * (performance.now() - began));
     refreshTimer = setTimeout(refreshIfWatched, wait);
   }
   draw();
+}
+
+async function deny(error) {
+  clearPage();
+  report(error.message);
+  drawAccount(true);
+  askForCredentials();
+  // The credentials may be valid, and allow other views. If they are not, the bar stays empty.
+  await loadAccess((loading = new AbortController()).signal).catch(() => {});
+  drawBar();
+  drawAccount(true);
+}
+
+function drawAccount(isDenied) {
+  // A role without signing in is the anonymous one, or that of a certificate.
+  account.hidden = !isSignedIn() && !access.role && !isDenied;
+  account.textContent = isSignedIn() ? "Sign out" : "Sign in";
+  account.title = access.role ? `Signed in as ${access.role}` : "";
 }
 
 function refreshIfWatched() {
@@ -172,7 +215,7 @@ async function askForCredentials() {
   });
   signingIn = false;
   if (!accepted) return;
-  forgetAccess();
+  clearPage();
   navigate();
 }
 
@@ -191,7 +234,7 @@ search.oninput = () => {
 search.onkeydown = async ({ key, isComposing }) => {
   if (key !== "Enter" || isComposing) return;
   await showMatches();
-  main.querySelector("tbody a")?.focus();
+  if (search.value.trim()) main.querySelector("tbody a, .idle a")?.click();
 };
 
 tenantMenu.onchange = () => {
@@ -228,9 +271,14 @@ addEventListener("keydown", (event) => {
 });
 addEventListener("hashchange", () => {
   clearTimeout(typingTimer);
+  closeDialogs();
   navigate();
 });
 addEventListener("changed", refresh);
-document.addEventListener("visibilitychange", refreshIfWatched);
+document.addEventListener("visibilitychange", () => {
+  endExpiredSession();
+  refreshIfWatched();
+});
+setInterval(endExpiredSession, EXPIRY_MS);
 document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
 navigate();

@@ -7,9 +7,9 @@ import { count, plural } from "./format.js";
 import { permissions } from "./permissions.js";
 import { policies } from "./policies.js";
 import { list } from "./session.js";
-import { FIGURES, TOPIC_NAME, noTopics } from "./topics.js";
+import { FIGURES, TOPIC_NAME, idleNote, noTopics } from "./topics.js";
 import {
-  empty, figure, heading, href, name, namespaceLink, pagedTable, remember, table, tabs, tiles, topicBadge,
+  empty, figure, heading, href, name, namespaceLink, pagedTable, remember, silenceWarning, table, tabs, tiles, topicBadge,
 } from "./widgets.js";
 
 /** Namespaces on a tenant's start page. */
@@ -42,6 +42,7 @@ export function namespaces({ tenant, sort = "name", offset = 0 }) {
     draw: (data) => [
       heading("Namespaces", [plural(data.matching, "namespace"), tenant && ` of tenant ${tenant}`],
         h("button.change.primary", { onclick: () => createNamespace(tenant) }, "Create namespace")),
+      silenceWarning(data),
       h("div.card", null, data.matching ? pagedTable(COLUMNS, data, sort, address) : empty("No namespaces yet.")),
     ],
   };
@@ -83,8 +84,10 @@ function topicsOf(namespace, query, address) {
       return data;
     },
     draw: (data) => [
+      silenceWarning(data),
       tiles(history, `in ${plural(data.totals.topics, "topic")}`),
-      h("div.card", null,
+      data.idle > 0 && idleNote(data.idle),
+      (data.matching > 0 || !data.idle) && h("div.card", null,
         data.matching ? pagedTable([TOPIC_NAME, ...FIGURES], data, query.sort, address) : noTopics(namespace)),
     ],
   };

@@ -10,8 +10,10 @@ import { lossWarnings } from "./events.js";
 import { bytes, count, duration, plural, rate, sentence } from "./format.js";
 import { namespaceTable } from "./namespaces.js";
 import { access, diagnose, list } from "./session.js";
-import { idleNote, noTopics, topicTable } from "./topics.js";
-import { allClear, card, findings, heading, href, meter, oncePerTopic, remember, table, tiles } from "./widgets.js";
+import { idleNote, noTopics, subscriptionCount, topicTable } from "./topics.js";
+import {
+  allClear, card, findings, heading, href, meter, oncePerTopic, remember, silenceWarning, table, tiles,
+} from "./widgets.js";
 
 const SHOWN = 5;
 const HOLDERS = { inbound: "Incoming", log: "Log writes", cache: "Cache", outbound: "Outgoing", tls: "TLS" };
@@ -35,14 +37,15 @@ export function overview({ tenant }) {
       remember(history, { ...data.totals, timeMs: data.timeMs, cores: data.broker?.cores });
       return { ...data, why: why || data.broker.why, namespaces };
     },
-    draw: ({ broker, totals, rows, why, namespaces, timeMs }) => [
+    draw: ({ broker, totals, rows, why, namespaces, timeMs, idle, silentBrokers }) => [
       heading(tenant ? `Tenant ${tenant}` : "Overview", summary(totals)),
       broker && [diskWarnings(broker.disk), lossWarnings(broker, timeMs)],
+      silenceWarning({ silentBrokers }),
       tiles(history, `in ${plural(totals.topics, "topic")}`),
       waiting(why, tenant),
       card("Largest backlogs", all("topics", "All topics", BACKLOG.key),
-        rows.length ? topicTable(rows.slice(0, SHOWN))
-          : totals.topics ? idleNote(totals.topics) : noTopics(namespaces?.rows?.[0]?.name)),
+        rows.length > 0 && topicTable(rows.slice(0, SHOWN)),
+        idle > 0 ? idleNote(idle) : !rows.length && noTopics(namespaces?.rows?.[0]?.name)),
       namespaces && card("Namespaces", all("namespaces", "All namespaces"), namespaceTable(namespaces.rows, tenant)),
       broker?.cluster && brokersCard(broker.cluster.brokers, timeMs, h("a", { href: href("cluster") }, "Health and shards")),
       broker && [
@@ -77,7 +80,8 @@ function welcome() {
 }
 
 function summary(totals) {
-  const clients = ["producer", "subscription", "consumer"].map((kind) => plural(totals[`${kind}s`], kind));
+  const subscriptions = `${subscriptionCount(totals)} subscription${totals.subscriptions === 1 ? "" : "s"}`;
+  const clients = [plural(totals.producers, "producer"), subscriptions, plural(totals.consumers, "consumer")];
   const parts = [`Cluster ${access.cluster}`, `Vela ${access.version}`, ...clients];
   return parts.map((text) => text.replace(" ", "\xa0")).join(" · ");
 }

@@ -1,10 +1,10 @@
 // The roles that may produce to or consume from a namespace or a topic.
 
-import { change, strong } from "./actions.js";
-import { absentIf, get, namespacePath, path, topicPath } from "./api.js";
+import { announce, change, strong } from "./actions.js";
+import { absentIf, get, namespacePath, path, request, topicPath } from "./api.js";
 import { checkbox, confirm, field } from "./dialog.js";
 import { h } from "./dom.js";
-import { parseTopic } from "./format.js";
+import { names, parseTopic } from "./format.js";
 import { card, empty, href, name, rowButton, table } from "./widgets.js";
 
 const ACTIONS = ["produce", "consume"];
@@ -17,15 +17,17 @@ const grant = (scope, { role, actions = [] } = {}) => confirm({
   text: ["This replaces what ", role ? strong(role) : "the role", ` may do on the ${scope.level} `,
     strong(scope.subject), "."],
   fields: [
-    !role && field("Role", { name: "role" }),
+    !role && field("Role", { name: "role", placeholder: "one, or several with commas" }),
     // Other tools may have granted further actions of Pulsar.
     [...new Set([...ACTIONS, ...actions])].map((action) => checkbox(action, action, actions.includes(action))),
   ],
   verb: role ? "Save" : "Grant",
-  run({ role: typed, ...chosen }) {
-    const [who, actions] = [role ?? typed.trim(), Object.keys(chosen)];
+  async run({ role: typed, ...chosen }) {
+    const [roles, actions] = [role ? [role] : names(typed), Object.keys(chosen)];
+    if (!roles.length) throw new Error("Name a role.");
     if (!actions.length) throw new Error("Choose at least one action.");
-    return change("POST", `${pathOf(scope)}/${path(who)}`, actions, `${who} may ${actions.join(" and ")}`);
+    for (const each of roles) await request(`${pathOf(scope)}/${path(each)}`, { method: "POST", body: actions });
+    announce(`${roles.join(" and ")} may ${actions.join(" and ")}`);
   },
 });
 

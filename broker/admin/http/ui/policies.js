@@ -2,9 +2,10 @@
 
 import { change, strong } from "./actions.js";
 import { get, namespacePath, topicPath } from "./api.js";
+import { forecast, inWords, isNone } from "./counts.js";
 import { choice, confirm, field, menu } from "./dialog.js";
 import { h } from "./dom.js";
-import { bytes, count, parseTopic, plural } from "./format.js";
+import { bytes, count, exactSize, parseSize, parseTopic, plural } from "./format.js";
 import { card, href, rowButton, table } from "./widgets.js";
 
 const LEVELS = ["topic", "namespace", "broker"];
@@ -16,7 +17,10 @@ function span(seconds) {
   return plural(seconds / size, unit);
 }
 
-// An input is `[field of the policy's object, label, least number or options]`. A plain value has the field "value".
+// An input is `[field of the policy's object, label, least number or options, whether it is a size]`. A plain value has
+// the field "value".
+const SIZE = true;
+
 const limit = (label) => ({
   show: (value) => (value > 0 ? count(value) : "No limit"),
   inputs: [["value", `${label} (0: no limit)`, 0]],
@@ -32,7 +36,7 @@ const rate = (kind) => ({
   },
   inputs: [
     [`${kind}ThrottlingRateInMsg`, "Messages (-1: no limit)", -1],
-    [`${kind}ThrottlingRateInByte`, "Bytes (-1: no limit)", -1],
+    [`${kind}ThrottlingRateInByte`, "Size, such as 10 MiB (-1: no limit)", -1, SIZE],
     ...(kind === "dispatch" ? [["ratePeriodInSecond", "Period in seconds", 1]] : []),
   ],
   help: kind === "dispatch" ? "Each partition has this rate." : "Each partition has this rate, per second.",
@@ -47,9 +51,10 @@ const AT_QUOTA = {
 /** A value below `least` means no limit. */
 const quota = (key, member, label, format, least) => ({
   key,
+  help: "Dropping the oldest messages discards what is beyond the quota. Their number is not known in advance.",
   path: `backlogQuota?backlogQuotaType=${key}`,
   show: (value) => (value[member] >= least ? `${format(value[member])}, then ${AT_QUOTA[value.policy]}` : "No limit"),
-  inputs: [[member, `${label} (-1: no limit)`, -1], ["policy", "At the limit", Object.entries(AT_QUOTA)]],
+  inputs: [[member, `${label} (-1: no limit)`, -1, format === bytes], ["policy", "At the limit", Object.entries(AT_QUOTA)]],
   // A stored quota also has an older name for its size, and a limit of the other type.
   replaces: true,
 });
@@ -64,12 +69,27 @@ const STRATEGIES = [
 ];
 const SWITCH = [[true, "On"], [false, "Off"]];
 
+/** The preview of a TTL. `inherited` is the TTL that applies without an own one. */
+const expiry = (topic, inherited) => ({
+  of: ({ source, value }) => {
+    const seconds = source === "inherited" ? inherited : Number(value);
+    return Number.isInteger(seconds) && seconds > 0 && { olderThan: seconds };
+  },
+  async text(move, signal) {
+    if (!topic) return "The number of messages that this discards is known only for a single topic.";
+    const { discarded } = await forecast(topic, null, move, signal);
+    return isNone(discarded) ? "No message in a backlog is that old yet."
+      : `This discards ${inWords(discarded)} at the next check, counted once for each subscription.`;
+  },
+});
+
 /** `key` is the path of a topic's policy in Pulsar's API. `path` and `inNamespace` replace it where they differ. */
 const GROUPS = {
   Storage: [{
     label: "Retention",
     key: "retention",
-    help: "Acknowledged messages stay until one of the two limits is reached. Those beyond it are deleted.",
+    help: "Acknowledged messages stay until one of the two limits is reached. Those beyond it are deleted; " +
+      "their number is not known in advance.",
     show: ({ retentionTimeInMinutes: time, retentionSizeInMB: size }) => (!time || !size ? "None"
       : [time > 0 && span(60 * time), size > 0 && bytes(size * 2 ** 20)].filter(Boolean).join(" or ") || "For ever"),
     inputs: [["retentionTimeInMinutes", "Minutes (-1: no limit)", -1], ["retentionSizeInMB", "MiB (-1: no limit)", -1]],
@@ -78,16 +98,17 @@ const GROUPS = {
     key: "messageTTL",
     help: "Older messages count as acknowledged, even if no consumer has received them.",
     show: (value) => (value > 0 ? span(value) : "None"),
+    preview: expiry,
     inputs: [["value", "Seconds (0: none)", 0]],
   },
-  { label: "Backlog quota by size", ...quota("destination_storage", "limitSize", "Bytes", bytes, 0) },
+  { label: "Backlog quota by size", ...quota("destination_storage", "limitSize", "Size, such as 10 GiB", bytes, 0) },
   { label: "Backlog quota by age", ...quota("message_age", "limitTime", "Seconds", span, 1) },
   {
     label: "Compaction",
     key: "compactionThreshold",
     namespaceMethod: "PUT",
     show: (value) => (value > 0 ? `After ${bytes(value)}` : "On request only"),
-    inputs: [["value", "Bytes of new messages that start it (0: never)", 0]],
+    inputs: [["value", "Size of the new messages that start it, such as 100 MiB (0: never)", 0, SIZE]],
   }, {
     label: "Deletion of inactive topics",
     key: "inactiveTopicPolicies",
@@ -134,6 +155,7 @@ const GROUPS = {
     }, {
       label: "Deletion of unused subscriptions",
       key: "subscriptionExpirationTime",
+      help: "A subscription is deleted with its backlog. The number of those messages is not known in advance.",
       show: (value) => (value > 0 ? `After ${span(60 * value)}` : "Off"),
       inputs: [["value", "Minutes without a consumer (0: never)", 0]],
     },
@@ -144,8 +166,8 @@ const GROUPS = {
 const sourceOf = (levels, from) => LEVELS.slice(LEVELS.indexOf(from)).find((level) => levels[level] !== null);
 const pathOf = (level, subject) => (level === "topic" ? topicPath : namespacePath)(subject);
 
-/** `level` is "topic" or "namespace", and `subject` its name. */
-export function policies(level, subject) {
+/** `level` is "topic" or "namespace", and `subject` its name. A scalable topic also gives its own name, `counted`. */
+export function policies(level, subject, counted) {
   const setBy = (source) => {
     if (source === level) return h("span.badge.own", null, `this ${level}`);
     if (source === "broker") return h("span.note", null, "the broker's settings");
@@ -153,7 +175,7 @@ export function policies(level, subject) {
     return h("a", { href: address }, "the namespace");
   };
   const inForce = (row) => h(row.source === "broker" ? "span" : "strong", null, row.show(row.value));
-  const actions = (row) => h("div.buttons", null, rowButton("Change", row.label, () => edit(level, subject, row)));
+  const actions = (row) => h("div.buttons", null, rowButton("Change", row.label, () => edit(level, subject, row, counted)));
   const columns = [
     { label: "Policy", text: true, cell: (row) => row.label },
     { label: "In force", text: true, cell: inForce },
@@ -171,12 +193,23 @@ export function policies(level, subject) {
   };
 }
 
-function edit(level, subject, policy) {
+function control([name, label, kind, isSize], value) {
+  if (Array.isArray(kind)) return menu(label, name, kind.map(([value, text]) => [`${value}`, text]), `${value}`);
+  return field(label, isSize ? { name, value: exactSize(value ?? kind) } : { name, type: "number", min: kind, value });
+}
+
+/** The value of an input whose control has the `text`. */
+function entry([, , kind, isSize], text) {
+  if (Array.isArray(kind)) return kind.find(([value]) => `${value}` === text)[0];
+  const number = isSize ? parseSize(text) : Number(text);
+  if (number < kind) throw new Error(`“${text}” is less than ${kind}.`);
+  return number;
+}
+
+function edit(level, subject, policy, counted) {
   const { label, key, levels, inputs, value } = policy;
   const before = typeof value === "object" ? value : { value };
-  const fields = inputs.map(([name, label, kind]) => (Array.isArray(kind)
-    ? menu(label, name, kind.map(([value, text]) => [`${value}`, text]), `${before[name]}`)
-    : field(label, { name, type: "number", min: kind, value: before[name] })));
+  const fields = inputs.map((input) => control(input, before[input[0]]));
   const above = sourceOf(levels, LEVELS[LEVELS.indexOf(level) + 1]);
   // Partitions have the policies of their topic.
   const owner = level === "topic" ? parseTopic(subject).base : subject;
@@ -189,6 +222,7 @@ function edit(level, subject, policy) {
       ["own", "Its own value", fields],
       ["inherited", `The value of the ${above}: ${policy.show(levels[above])}`],
     ]),
+    preview: policy.preview?.(level === "topic" && (counted ?? owner), levels[above]),
     verb: "Save",
     run(values) {
       const done = `Changed: ${label}`;
@@ -197,8 +231,7 @@ function edit(level, subject, policy) {
         const isStrategy = level === "namespace" && key === "schemaCompatibilityStrategy";
         return isStrategy ? change("PUT", path, "UNDEFINED", done) : change("DELETE", path, undefined, done);
       }
-      const entered = Object.fromEntries(inputs.map(([name, , kind]) =>
-        [name, Array.isArray(kind) ? kind.find(([value]) => `${value}` === values[name])[0] : Number(values[name])]));
+      const entered = Object.fromEntries(inputs.map((input) => [input[0], entry(input, values[input[0]])]));
       const body = entered.value ?? (policy.replaces ? entered : { ...before, ...entered });
       // Pulsar's API takes these two policies of a topic in the query.
       const inQuery = level === "topic" && ["messageTTL", "subscriptionExpirationTime"].includes(key);

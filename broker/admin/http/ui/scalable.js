@@ -1,9 +1,8 @@
 // One scalable topic: its heading, and an overview of its traffic, segments, subscriptions and clients.
 
-import { abortButton, change, deleteTopic, strong } from "./actions.js";
-import { get, subscriptionPath, topicPath } from "./api.js";
-import { BACKLOG, OLDEST, backlogWords, currentBacklog, totalBacklog } from "./backlog.js";
-import { choice, confirm, field } from "./dialog.js";
+import { abortButton, createSubscription, deleteSubscription, deleteTopic, reset, skip } from "./actions.js";
+import { absentIf, get, topicPath } from "./api.js";
+import { BACKLOG, OLDEST, UNACKED, currentBacklog, totalBacklog } from "./backlog.js";
 import { h } from "./dom.js";
 import { bytes, count, plural, rate, sum } from "./format.js";
 import { permissions } from "./permissions.js";
@@ -11,7 +10,7 @@ import { policies } from "./policies.js";
 import { schemas } from "./schemas.js";
 import { activeColumns, picture, sealedColumns } from "./segments.js";
 import { administers } from "./session.js";
-import { CONSUMERS, PRODUCERS, growingLists, liveRates, snapshots, waiting } from "./traffic.js";
+import { CONSUMERS, PRODUCERS, consumersOf, growingLists, liveRates, snapshots, waiting } from "./traffic.js";
 import {
   allClear, badge, card, empty, findings, heading, href, name, oncePerTopic, remember, rowButton, table, tabs, tiles,
 } from "./widgets.js";
@@ -23,7 +22,7 @@ export function scalableTopic(topic, parameters, redraw) {
     Overview: () => overview(topic, isAdmin, redraw),
     Schema: () => schemas(topic, parameters),
     // The admin API has them under the ordinary name.
-    Policies: isAdmin && (() => policies("topic", `persistent://${namespace}/${local}`)),
+    Policies: isAdmin && (() => policies("topic", `persistent://${namespace}/${local}`, full)),
     Permissions: isAdmin && (() => permissions("topic", full)),
   };
   const labels = Object.keys(parts).filter((label) => parts[label]);
@@ -33,17 +32,18 @@ export function scalableTopic(topic, parameters, redraw) {
   const within = () => (isAdmin ? h("a", { href: href("namespace", { name: namespace }) }, namespace) : namespace);
   const draw = (data) => [
     heading(name(local), [h("span", null, "topic://", within(), "/", local), " · scalable"],
-      h("button.change", { onclick: () => createSubscription(full) }, "Create subscription"),
+      h("button.change", { onclick: () => createSubscription(topic) }, "Create subscription"),
       isAdmin && h("button.change", { onclick: () => deleteTopic(topic) }, "Delete topic")),
     tabs(labels.map((label) => [label, address(label)]), current),
     part.draw(data),
   ];
-  return { ...part, title: local, draw };
+  async function load(signal) {
+    // The overview's own request fails for a missing topic, and needs fewer rights.
+    if (current !== labels[0]) await get(topicPath(full), {}, signal).catch(absentIf(401, 403));
+    return part.load(signal);
+  }
+  return { ...part, title: local, load, draw };
 }
-
-/** The rates of the last seconds, under the names that ordinary topics have for them. */
-const rates = (now, before, seconds) =>
-  liveRates({ ...now, msgThroughputIn: now.byteRateIn, msgThroughputOut: now.byteRateOut }, before, seconds);
 
 function overview(topic, isAdmin, redraw) {
   const { full } = topic;
@@ -58,20 +58,19 @@ function overview(topic, isAdmin, redraw) {
     const rows = new Map(counted?.rows.map((row) => [row.subscription, row]));
     const subscriptions = Object.entries(stats.subscriptions).map(([name, each]) => ({
       ...each,
-      ...rates(each, previous?.subscriptions[name], seconds),
+      ...liveRates(each, previous?.subscriptions[name], seconds),
       ...currentBacklog(each.msgBacklog, rows.get(name)),
       name,
     }));
     const segments = Object.entries(stats.layout.segments).map(([id, each]) =>
-      ({ ...each, ...rates(each.load, previous?.layout.segments[id]?.load, seconds), id: Number(id) }));
+      ({ ...each, ...liveRates(each.load, previous?.layout.segments[id]?.load, seconds), id: Number(id) }));
     // The counters of the whole topic fall when a segment is deleted.
     const keys = ["msgRateIn", "msgRateOut", "msgThroughputIn", "msgThroughputOut"];
     remember(history, {
-      ...Object.fromEntries(keys.map((key) => [key, sum(segments, key)])),
+      ...Object.fromEntries(keys.map((key) => [key, segments.some((each) => each[key] === null) ? null : sum(segments, key)])),
       timeMs,
       storageSize: stats.storageSize,
       ...totalBacklog(subscriptions),
-      unackedMessages: sum(subscriptions, "unackedMessages"),
     });
     previous = stats;
     return { stats, subscriptions, segments, why };
@@ -82,7 +81,7 @@ function overview(topic, isAdmin, redraw) {
     const { policy } = stats.autoScale;
     const active = segments.filter(({ state }) => state === "ACTIVE").sort((a, b) => a.hashRange.start - b.hashRange.start);
     const sealed = segments.filter(({ state }) => state !== "ACTIVE");
-    const consumers = subscriptions.flatMap(({ name, consumers }) => consumers.map((each) => ({ ...each, of: name })));
+    const consumers = consumersOf(subscriptions);
     const scaling = policy.enabled ? `Scales from ${count(policy.minSegments)} to ${plural(policy.maxSegments, "segment")}`
       : "Scaled only by hand";
     return [
@@ -93,7 +92,7 @@ function overview(topic, isAdmin, redraw) {
       list("Active segments", active, (rows) => table(activeColumns(topic, active, policy, isAdmin), rows)),
       sealed.length > 0 &&
         list("Sealed segments", sealed, (rows) => table(sealedColumns(stats.layout.segments, subscriptions), rows)),
-      list("Subscriptions", subscriptions, (rows) => table(subscriptionColumns(full, waits), rows), empty("No subscriptions.")),
+      list("Subscriptions", subscriptions, (rows) => table(subscriptionColumns(topic, waits), rows), empty("No subscriptions.")),
       list("Consumers", consumers, (rows) => table([...CONSUMERS, SEGMENTS], rows), empty("No consumer is connected.")),
       list("Producers", stats.producers, (rows) => table(PRODUCERS, rows), empty("No producer is connected.")),
     ];
@@ -119,52 +118,8 @@ function subscriptionColumns(topic, waits) {
     { label: "Out/s", cell: (row) => rate(row.msgRateOut) },
     BACKLOG,
     OLDEST,
-    { label: "Unacked", cell: (row) => count(row.unackedMessages) },
+    UNACKED,
     { label: "Consumers", cell: (row) => count(row.consumers.length) },
     { label: "Actions", cell: actions },
   ];
 }
-
-const target = (topic, subscription) => ["subscription ", strong(subscription), " of ", strong(topic)];
-
-const createSubscription = (topic) => confirm({
-  title: "Create subscription",
-  text: [strong(topic), " will keep every message, from the earliest stored one on, until this subscription has acknowledged it."],
-  fields: [field("Name", { name: "name" }), choice("type", "For", [["STREAM", "Stream consumers"], ["QUEUE", "Queue consumers"]])],
-  verb: "Create",
-  run: ({ name, type }) => change("PUT", `${subscriptionPath(topic, name)}?type=${type}`, undefined, `Created ${name}`),
-});
-
-const deleteSubscription = (topic, { name, consumers, ...backlog }) => confirm({
-  title: "Delete subscription",
-  text: [
-    "This deletes ", target(topic, name), " on every segment, with its backlog of ", backlogWords(backlog),
-    ". Messages that no other subscription and no retention keeps are lost.",
-    consumers.length > 0 && " Its consumers are disconnected, and may create it again.",
-  ],
-  verb: "Delete",
-  danger: true,
-  run: () => change("DELETE", subscriptionPath(topic, name), undefined, `Deleted ${name}`),
-});
-
-const skip = (topic, { name, ...backlog }) => confirm({
-  title: "Skip messages",
-  text: ["The whole backlog of ", target(topic, name), `, now ${backlogWords(backlog)}, counts as acknowledged.`],
-  verb: "Skip",
-  danger: true,
-  run: () => change("POST", `${subscriptionPath(topic, name)}/skip-all`, undefined, `Skipped messages of ${name}`),
-});
-
-const reset = (topic, { name }) => confirm({
-  title: "Reset cursor",
-  text: ["The consumers of ", target(topic, name), " receive everything from the new position on. Messages before it ",
-    "count as acknowledged."],
-  fields: choice("to", "Move to", [
-    ["earliest", "The earliest stored message"],
-    ["time", "A publish time", field("Local time", { name: "time", type: "datetime-local", step: 1 })],
-  ]),
-  verb: "Reset",
-  danger: true,
-  run: ({ time }) => change("POST", `${subscriptionPath(topic, name)}/seek?timestamp=${time ? Date.parse(time) : 0}`,
-    undefined, `Moved the cursor of ${name}`),
-});

@@ -30,8 +30,9 @@ const share = ({ hashRange: { start, end } }) => (100 * (end - start + 1)) / HAS
 const place = (segment) => ({ x: `${(100 * segment.hashRange.start) / HASHES}%`, width: `${share(segment)}%` });
 const percent = (value) => `${value < 1 && value > 0 ? "<\xa01" : count(value)}\xa0%`;
 
-/** The highest ratio of a rate to its threshold. */
-const heat = (segment, policy) => Math.max(...Object.entries(THRESHOLDS).map(([key, most]) => segment[key] / policy[most]));
+/** The highest ratio of a rate to its threshold; NaN until the rates are known. */
+const heat = (segment, policy) =>
+  Math.max(...Object.entries(THRESHOLDS).map(([key, most]) => (segment[key] ?? NaN) / policy[most]));
 
 /** How far each sealed segment is from the active ones, by id. Children have higher ids than their parents. */
 function generations(sealed) {

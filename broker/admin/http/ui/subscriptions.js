@@ -1,19 +1,19 @@
 // The subscriptions of all topics, by default the largest backlog first.
 
-import { BACKLOG, OLDEST } from "./backlog.js";
+import { BACKLOG, OLDEST, UNACKED } from "./backlog.js";
 import { h } from "./dom.js";
 import { bytes, count, plural, rate } from "./format.js";
 import { list } from "./session.js";
-import { badge, empty, figure, heading, href, name, pagedTable, topicLink } from "./widgets.js";
+import { badge, empty, figure, heading, href, name, pagedTable, silenceWarning, storedFigure, topicLink } from "./widgets.js";
 
 const COLUMNS = [
   { label: "Subscription", text: true, cell: (row) => [name(row.subscription), " ", row.state && badge(row.state)] },
   { label: "Topic", key: "name", text: true, cell: (row) => topicLink(row.name, row.subscription) },
   BACKLOG,
   OLDEST,
-  figure("Size", "backlogSize", bytes),
+  storedFigure("Size", "backlogSize", bytes),
   figure("Out/s", "msgRateOut", rate),
-  figure("Unacked", "unackedMessages", count),
+  UNACKED,
   figure("Consumers", "consumers", count),
 ];
 
@@ -30,9 +30,10 @@ export function subscriptions({ tenant, search = "", sort = BACKLOG.key, offset 
     draw: (data) => [
       heading("Subscriptions", [search && `${count(data.matching)} of `,
         plural(data.totals.subscriptions, "subscription"), tenant && ` of tenant ${tenant}`]),
+      silenceWarning(data),
       data.unlisted > 0 && h("p.warning", null, `This list lacks ${plural(data.unlisted, "subscription")} of single `,
         "topics or partitions: a broker has too many. Each topic shows all of its own."),
-      data.idle > 0 && h("p.note", null, `Not listed: ${plural(data.idle, "subscription")} of idle topics.`),
+      data.idle > 0 && h("p.note", null, `Not listed: ${plural(data.idle, "subscription")} of idle topics or partitions.`),
       (data.matching > 0 || !data.idle) && h("div.card", null, data.matching ? pagedTable(COLUMNS, data, sort, address)
         : empty(search ? `No subscription or topic has “${search}” in its name.` : "No subscriptions yet.")),
     ],

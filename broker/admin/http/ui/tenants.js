@@ -1,17 +1,18 @@
 // The list of tenants, for super users.
 
-import { change, strong } from "./actions.js";
+import { change, explainName, strong } from "./actions.js";
 import { get, path } from "./api.js";
 import { BACKLOG } from "./backlog.js";
 import { confirm, field, textField, toast } from "./dialog.js";
 import { h } from "./dom.js";
-import { bytes, count, plural, rate } from "./format.js";
+import { bytes, count, names, plural, rate } from "./format.js";
 import { access, forgetAccess, list } from "./session.js";
-import { empty, figure, heading, href, name, pagedTable, rowButton } from "./widgets.js";
+import { empty, figure, heading, href, name, pagedTable, rowButton, silenceWarning } from "./widgets.js";
 
 const POWERS = "admins manage its namespaces, topics and permissions, and can read all its messages.";
-const rolesField = (roles) => textField("Admin roles, one in each line", { name: "roles", rows: 3 }, roles.join("\n"));
-const lines = (text) => text.split("\n").map((line) => line.trim()).filter(Boolean);
+const rolesField = (roles) => textField("Admin roles, separated by lines or commas", { name: "roles", rows: 3 }, roles.join("\n"));
+/** A role that is `stored` already stays as it is, even if it has a comma. */
+const rolesIn = (text, stored = []) => text.split(/\r?\n/).flatMap((line) => (stored.includes(line) ? line : names(line)));
 
 const create = () => confirm({
   title: "Create tenant",
@@ -19,8 +20,8 @@ const create = () => confirm({
   fields: [field("Name", { name: "name" }), rolesField([])],
   verb: "Create",
   async run({ name, roles }) {
-    const [tenant, body] = [name.trim(), { adminRoles: lines(roles), allowedClusters: [access.cluster] }];
-    await change("PUT", path("tenants", tenant), body, `Created ${tenant}`);
+    const [tenant, body] = [name.trim(), { adminRoles: rolesIn(roles), allowedClusters: [access.cluster] }];
+    await change("PUT", path("tenants", tenant), body, `Created ${tenant}`).catch(explainName);
     forgetAccess();
     location.hash = href("namespaces", { tenant });
   },
@@ -34,13 +35,13 @@ async function editAdmins(tenant) {
     fields: rolesField(stored.adminRoles ?? []),
     verb: "Save",
     run: ({ roles }) =>
-      change("POST", path("tenants", tenant), { ...stored, adminRoles: lines(roles) }, `Changed ${tenant}`),
+      change("POST", path("tenants", tenant), { ...stored, adminRoles: rolesIn(roles, stored.adminRoles ?? []) }, `Changed ${tenant}`),
   });
 }
 
 const remove = (tenant) => confirm({
   title: "Delete tenant",
-  text: ["This deletes the tenant ", strong(tenant), ". Its namespaces must be deleted first."],
+  text: ["This deletes the tenant ", strong(tenant), ". It discards no message: its namespaces must be deleted first."],
   verb: "Delete",
   danger: true,
   run: () => change("DELETE", path("tenants", tenant), undefined, `Deleted ${tenant}`).then(forgetAccess),
@@ -68,6 +69,7 @@ export function tenants({ sort = "name", offset = 0 }) {
     load: (signal) => list("", { group: "tenant", sort, offset }, signal),
     draw: (data) => [
       heading("Tenants", plural(data.matching, "tenant"), h("button.change.primary", { onclick: create }, "Create tenant")),
+      silenceWarning(data),
       h("div.card", null, data.matching ? pagedTable(COLUMNS, data, sort, address) : empty("No tenants yet.")),
     ],
   };

@@ -1,7 +1,7 @@
 // One topic, partitioned or not: its heading, and the part that the address names.
 
 import { addPartitions, createSubscription, deleteTopic, unload } from "./actions.js";
-import { absentIf, get, topicPath } from "./api.js";
+import { get, topicPath } from "./api.js";
 import { h } from "./dom.js";
 import { parseTopic, plural } from "./format.js";
 import { messages } from "./messages.js";
@@ -35,10 +35,15 @@ export function topic(parameters, redraw) {
   const address = (label) => href("topic", { name: full, tab: label !== labels[0] && label.toLowerCase() });
 
   async function load(signal) {
-    // A missing topic is reported by the part's own request.
-    const metadata = await get(`${topicPath(full)}/partitions`, {}, signal).catch(absentIf(404));
-    topic.partitions = metadata?.partitions ?? 0;
-    return part.load(signal);
+    const { partitions = 0, missing } = await get(`${topicPath(full)}/partitions`, {}, signal).catch((error) => {
+      if (error.status !== 404) throw error;
+      return { missing: error };
+    });
+    Object.assign(topic, { partitions, isMissing: Boolean(missing) });
+    const data = await part.load(signal);
+    // A schema may be uploaded before its topic exists. The other parts would show defaults as if it did.
+    if (missing && current !== labels[0] && !data?.versions?.length) throw missing;
+    return data;
   }
 
   const link = (view, name, text) => h("a", { href: href(view, { name }) }, text);
@@ -52,10 +57,10 @@ export function topic(parameters, redraw) {
   const draw = (data) => [
     heading(name(local), note(data),
       h("button.change.primary", { onclick: () => publish(topic) }, "Publish a message"),
-      stored && h("button.change", { onclick: () => createSubscription(full) }, "Create subscription"),
+      stored && h("button.change", { onclick: () => createSubscription(topic) }, "Create subscription"),
       isAdmin && [
         topic.partitions > 0 && h("button.change", { onclick: () => addPartitions(topic) }, "Add partitions"),
-        h("button.change", { onclick: () => unload(full) }, "Unload"),
+        h("button.change", { onclick: () => unload(topic) }, "Unload"),
         // A partition is deleted with its topic.
         base === full && h("button.change", { onclick: () => deleteTopic(topic) }, "Delete topic"),
       ]),

@@ -1,11 +1,11 @@
 // The list of topics, with one row for a partitioned or scalable topic. The broker searches, sorts and pages it.
 
 import { createTopic } from "./actions.js";
-import { BACKLOG, OLDEST } from "./backlog.js";
+import { BACKLOG, OLDEST, UNACKED } from "./backlog.js";
 import { h } from "./dom.js";
 import { bytes, count, duration, plural, rate } from "./format.js";
 import { list } from "./session.js";
-import { empty, figure, heading, href, pagedTable, table, topicBadge, topicLink } from "./widgets.js";
+import { empty, figure, heading, href, pagedTable, silenceWarning, storedFigure, table, topicBadge, topicLink } from "./widgets.js";
 
 export const TOPIC_NAME = {
   label: "Topic",
@@ -19,15 +19,24 @@ export const TOPIC_NAME = {
   ],
 };
 
+/** In a sum of topics, a subscription counts once for each of its idle partitions. */
+export const subscriptionCount = ({ subscriptions, idleParts }) => `${idleParts > 0 && subscriptions ? "≤\xa0" : ""}${count(subscriptions)}`;
+
+const OF_TOPIC = storedFigure("Subs", "subscriptions", count);
+const SUBSCRIPTIONS = {
+  ...OF_TOPIC,
+  cell: (row) => (row.idleParts > 0 && !row.name.includes("://") ? subscriptionCount(row) : OF_TOPIC.cell(row)),
+};
+
 export const FIGURES = [
   figure("In/s", "msgRateIn", rate),
   figure("Out/s", "msgRateOut", rate),
   BACKLOG,
   OLDEST,
-  figure("Unacked", "unackedMessages", count),
-  figure("Stored", "storageSize", bytes),
+  UNACKED,
+  storedFigure("Stored", "storageSize", bytes),
   figure("Producers", "producers", count),
-  figure("Subs", "subscriptions", count),
+  SUBSCRIPTIONS,
   figure("Consumers", "consumers", count),
 ];
 
@@ -44,7 +53,7 @@ export const topicTable = (rows) => table([TOPIC_NAME, ...FIGURES, ...lagColumn(
 
 /** Idle topics have no figures. A search finds their names. */
 export function idleNote(idle, found) {
-  return h("p.note", null, `Not listed: ${plural(idle, "idle topic")}. `, !found ? "The search finds them."
+  return h("p.note.idle", null, `Not listed: ${plural(idle, "idle topic")}. `, !found ? "The search finds them."
     : found.length ? ["Among them: ", found.map((name, index) => [index > 0 && ", ", topicLink(name)])] : "None of them matches.");
 }
 
@@ -71,6 +80,7 @@ export function topics({ tenant, search = "", sort = "name", offset = 0 }) {
         [search && `${count(data.matching)} of `, plural(data.totals.topics, "topic"),
           tenant && ` of tenant ${tenant}`],
         h("button.change.primary", { onclick: () => createTopic(data.namespace) }, "Create topic")),
+      silenceWarning(data),
       data.idle > 0 && idleNote(data.idle, idleNames),
       (data.matching > 0 || !data.idle) && h("div.card", null,
         data.matching ? pagedTable([TOPIC_NAME, ...FIGURES, ...lagColumn([data.totals])], data, sort, address)

@@ -2,11 +2,11 @@
 
 import { abortButton, deleteSubscription, reset, skip } from "./actions.js";
 import { get, topicPath } from "./api.js";
-import { BACKLOG, OLDEST, currentBacklog, entries, totalBacklog } from "./backlog.js";
+import { BACKLOG, OLDEST, UNACKED, currentBacklog, entries, isUnackedRough, totalBacklog } from "./backlog.js";
 import { h } from "./dom.js";
-import { bytes, count, duration, parseTopic, rate, sum } from "./format.js";
+import { bytes, count, duration, parseTopic, plural, rate, sum } from "./format.js";
 import { isDeadLetterTopic, replay } from "./replay.js";
-import { access, administers, diagnose } from "./session.js";
+import { access, administers, diagnose, getList } from "./session.js";
 import { FIGURES, lagColumn } from "./topics.js";
 import {
   allClear, badge, card, empty, findings, href, name, oncePerTopic, pagedTable, remember, rowButton, table, tiles,
@@ -24,12 +24,14 @@ const COUNTERS = {
   msgThroughputOut: "bytesOutCounter",
 };
 const REPLICATOR_COUNTERS = { msgRateIn: "msgInCount", msgRateOut: "msgOutCount" };
+/** A producer's rate is that of the last whole minute, which a younger producer may not have had. */
+const MINUTE_RATE_MS = 120_000;
 
-/** The statistics' own rates are those of the last whole minute. Counters give those of the last seconds. */
+/** The rates since an earlier reading of the counters; null without one. */
 export function liveRates(now, before, seconds, counters = COUNTERS) {
   return Object.fromEntries(Object.entries(counters).map(([key, counter]) => {
     const gain = now[counter] - before?.[counter];
-    return [key, gain >= 0 ? gain / seconds : now[key]];
+    return [key, gain >= 0 ? gain / seconds : null];
   }));
 }
 
@@ -76,7 +78,7 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
       topic.partitions
         ? get(`${path}/partitioned-stats`, { perPartition: false, withPeers: true }, signal)
         : get(`${path}/stats`, {}, signal),
-      topic.partitions > 0 && get(`${path}/partitioned-overview`, { sort, offset }, signal),
+      topic.partitions > 0 && getList(`${path}/partitioned-overview`, { sort, offset }, signal),
       waiting(topic, signal),
       loadSnapshot(),
     ]);
@@ -97,7 +99,6 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
       timeMs,
       storageSize: stats.storageSize,
       ...totalBacklog(subscriptions),
-      unackedMessages: sum(subscriptions, "unackedMessages"),
     });
     previous = stats;
     return { stats, subscriptions, replicators, partitions, why, place: snapshot };
@@ -105,7 +106,7 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
 
   function draw({ stats, subscriptions, replicators, partitions, why }) {
     const waits = why ? oncePerTopic(why.findings) : [];
-    const consumers = subscriptions.flatMap(({ name, consumers }) => consumers.map((each) => ({ ...each, of: name })));
+    const consumers = consumersOf(subscriptions);
     const columns = [...subscriptionColumns(waits), ...(domain === "persistent" ? [actionColumn(topic)] : [])];
     const address = (changes) => href("topic", { name: full, sort, ...changes });
     return [
@@ -117,8 +118,9 @@ export function traffic(topic, { sort = "name", offset = 0 }, redraw) {
       list("Consumers", consumers, (rows) => table(CONSUMERS, rows), empty("No consumer is connected.")),
       list("Producers", stats.publishers, (rows) => table(PRODUCERS, rows), empty("No producer is connected.")),
       partitions && card("Partitions", h("span.note", null, count(topic.partitions)),
-        partitions.matching ? pagedTable(partitionColumns(partitions), partitions, sort, address)
-          : empty("No partition is in use yet.")),
+        partitions.matching > 0 && pagedTable(partitionColumns(partitions), partitions, sort, address),
+        partitions.matching < topic.partitions &&
+          empty(`Not listed: ${plural(topic.partitions - partitions.matching, "partition")}, idle or not in use yet.`)),
     ];
   }
 
@@ -137,7 +139,7 @@ function subscriptionColumns(waits) {
     { label: "Out/s", cell: (row) => rate(row.msgRateOut) },
     BACKLOG,
     OLDEST,
-    { label: "Unacked", cell: (row) => count(row.unackedMessages) },
+    UNACKED,
     { label: "Delayed", cell: (row) => count(row.msgDelayed) },
     { label: "Permits", cell: (row) => count(sum(row.consumers, "availablePermits")) },
     { label: "Consumers", cell: (row) => count(row.consumers.length) },
@@ -194,18 +196,23 @@ const CONNECTION = [
   { label: "Client", text: true, cell: (row) => row.clientVersion },
 ];
 
+export const consumersOf = (subscriptions) => subscriptions.flatMap((row) =>
+  row.consumers.map((each) => ({ ...each, of: row.name, isRough: isUnackedRough(row) })));
+
 export const CONSUMERS = [
   { label: "Consumer", text: true, cell: (row) => name(row.consumerName) },
   { label: "Subscription", text: true, cell: (row) => row.of },
   ...CONNECTION,
   { label: "Delivered", cell: (row) => count(row.msgOutCounter) },
-  { label: "Unacked", cell: (row) => count(row.unackedMessages) },
+  UNACKED,
   { label: "Permits", cell: (row) => count(row.availablePermits) },
 ];
+
+const isYoung = ({ connectedSince }) => Date.now() - Date.parse(connectedSince) < MINUTE_RATE_MS;
 
 export const PRODUCERS = [
   { label: "Producer", text: true, cell: (row) => name(row.producerName) },
   ...CONNECTION,
   { label: "Access", cell: (row) => row.accessMode },
-  { label: "In/s, last minute", cell: (row) => rate(row.msgRateIn) },
+  { label: "In/s, last minute", cell: (row) => rate(row.msgRateIn || (isYoung(row) ? null : 0)) },
 ];

@@ -12,7 +12,8 @@ const FILTERS = { producer: "Producer", consumer: "Consumer", subscription: "Sub
 export function why({ tenant, ...filter }) {
   const onsubmit = (event) => {
     event.preventDefault();
-    location.hash = href("why", { tenant, ...Object.fromEntries(new FormData(event.target)) });
+    const typed = [...new FormData(event.target)].map(([name, value]) => [name, value.trim()]);
+    location.hash = href("why", { tenant, ...Object.fromEntries(typed) });
   };
   // The key replaces what was typed when the address changes, and only then.
   const form = () => h("form.card.filters", { onsubmit, "data-key": href("why", filter) },

@@ -1,8 +1,8 @@
 // The parts that views are made of.
 
-import { backlogText } from "./backlog.js";
+import { backlogText, unackedText } from "./backlog.js";
 import { h } from "./dom.js";
-import { bytes, count, duration, parseTopic, plural, rate, sentence } from "./format.js";
+import { atLeast, bytes, count, duration, parseTopic, plural, rate, sentence } from "./format.js";
 
 /** Time that a chart spans at most. */
 const CHART_MS = 120_000;
@@ -59,6 +59,18 @@ export const figure = (label, key, format) => ({
   cell: (row) => h(row[key] ? "span" : "span.note", null, format(row[key])),
 });
 
+/** A figure that idle partitions and segments have a share in. The row of their topic lacks that share. */
+export const storedFigure = (label, key, format) => ({
+  ...figure(label, key, format),
+  cell: (row) => (row.idleParts > 0 && row.name.includes("://")
+    ? h("span", { title: `Without ${plural(row.idleParts, row.segments ? "idle segment" : "idle partition")}` }, atLeast(row[key], format))
+    : figure(label, key, format).cell(row)),
+});
+
+/** The warning of a view whose figures lack the topics of some brokers. */
+export const silenceWarning = ({ silentBrokers }) => silentBrokers > 0 &&
+  h("p.warning", null, `These figures are partial: ${plural(silentBrokers, "broker does", "brokers do")} not answer.`);
+
 /** One page of the broker's rows, with links that sort and page them. `address(changes)` makes their targets. */
 export function pagedTable(columns, { rows, matching, offset, pageSize }, sort, address) {
   const link = (label, changes) => h("a", { href: address(changes), "data-key": label }, label);
@@ -112,10 +124,12 @@ export function remember(history, sample) {
   while (Math.abs(sample.timeMs - history[0].timeMs) > CHART_MS) history.shift();
 }
 
-function sparkline(history, key) {
+function sparkline(samples, key) {
+  const history = samples.filter((sample) => Number.isFinite(sample[key]));
+  if (!history.length) return h("svg.sparkline", { "aria-hidden": "true" });
   const [start, end] = [history[0].timeMs, history.at(-1).timeMs];
-  const top = Math.max(1, ...history.map((sample) => sample[key] ?? 0));
-  const height = (sample) => 29 - (26 * (sample[key] ?? 0)) / top;
+  const top = Math.max(1, ...history.map((sample) => sample[key]));
+  const height = (sample) => 29 - (26 * sample[key]) / top;
   const points = end > start
     ? history.map((sample) => `${(100 * (sample.timeMs - start)) / (end - start)},${height(sample)}`).join(" ")
     : `0,${height(history[0])} 100,${height(history[0])}`;
@@ -129,21 +143,22 @@ export function tile(history, { label, key, format, unit, note }) {
     h("h2", null, label),
     h("p.value", null, format(history.at(-1)[key]), " ", h("span.note", null, unit)),
     h("p.note", null, note),
-    // The first sample has the rates of a whole minute, which would show as a change that never happened.
-    sparkline(history.slice(history.length > 1 ? 1 : 0), key));
+    sparkline(history, key));
 }
 
 /** Rates, backlog and storage of one or more topics, from a history of samples. */
 export function tiles(history, storageNote) {
   const now = history.at(-1);
+  const throughput = (value) => (value === null ? "measuring…" : `${bytes(value)}/s`);
+  const oldest = now.backlogPrecision === "atLeast" ? atLeast(now.backlogAgeMs, duration) : duration(now.backlogAgeMs);
   const backlog = {
     format: () => backlogText(now, rate),
     unit: now.backlogMessages === 1 ? "message" : "messages",
-    note: [now.backlogAgeMs > 0 && `oldest ${duration(now.backlogAgeMs)} · `, `${rate(now.unackedMessages)} unacked`],
+    note: [now.backlogAgeMs > 0 && `oldest ${oldest} · `, `${unackedText(now, rate)} unacked`],
   };
   return h("div.tiles", null, [
-    { label: "Published", key: "msgRateIn", unit: "msg/s", note: `${bytes(now.msgThroughputIn)}/s` },
-    { label: "Delivered", key: "msgRateOut", unit: "msg/s", note: `${bytes(now.msgThroughputOut)}/s` },
+    { label: "Published", key: "msgRateIn", unit: "msg/s", note: throughput(now.msgThroughputIn) },
+    { label: "Delivered", key: "msgRateOut", unit: "msg/s", note: throughput(now.msgThroughputOut) },
     { label: "Backlog", key: "backlogMessages", ...backlog },
     { label: "Stored", key: "storageSize", format: bytes, note: storageNote },
   ].map((each) => tile(history, { format: rate, ...each })));

@@ -5,8 +5,10 @@
 //! than one. In a cluster, the snapshot is merged from the snapshots of all brokers.
 
 mod broker_state;
+mod idle_parts;
 
 use self::broker_state::{cores, held, memory};
+use self::idle_parts::IdlePartCounts;
 use super::cluster::{self, PEER_TIMEOUT, set};
 use super::events::{self, BrokerHistoryEvent};
 use super::idle_names;
@@ -25,6 +27,7 @@ use crate::{ApiResult, ApiState, wall_ms};
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vela_control::forward::owner;
@@ -68,10 +71,55 @@ pub(super) struct DashboardSnapshot {
     /// False if a shard moved while the topics were collected, so that some may be missing. A
     /// missed topic would look like a new topic when rates are computed.
     complete: bool,
+    idle_parts: IdlePartCounts,
+    /// True if no recent snapshot preceded this one. The rates are then those of the last whole
+    /// minute, which are 0 for a topic that is younger.
+    lacks_rates: bool,
+    /// Number of brokers that did not report, and whose topics are therefore missing.
+    silent_brokers: usize,
     /// Data that only a super user may see: memory, disk, engine threads, connections, and the
     /// diagnostic findings of all tenants.
     broker: Value,
     _charge: Charge,
+}
+
+impl DashboardSnapshot {
+    /// Aggregates the partitions and segments of `survey` into topics. `is_whole` is false for one
+    /// broker's part of a cluster, which is never listed.
+    async fn new(
+        api: &ApiState,
+        (taken, time_ms): (Instant, u64),
+        (mut survey, is_whole): (DashboardRowSet, bool),
+        broker: Value,
+    ) -> Result<Self, ApiError> {
+        let (composites, records) = composites(api).await?;
+        let idle_parts = match is_whole && !survey.idle.is_empty() {
+            true => IdlePartCounts::find(api, &mut survey, &composites.partitioned, &records).await,
+            false => IdlePartCounts::default(),
+        };
+        Ok(Self {
+            taken,
+            expires: expiry(taken),
+            _charge: charge(api, &survey),
+            time_ms,
+            topics: rows::by_topic(&survey.partitions, &survey.idle, composites),
+            survey,
+            complete: false,
+            idle_parts,
+            lacks_rates: false,
+            silent_brokers: 0,
+            broker,
+        })
+    }
+
+    /// Converts a row to JSON, with the number of idle partitions and segments below it.
+    fn json(&self, row: &DashboardStatsRow) -> Value {
+        let mut json = row.json();
+        if let parts @ 1.. = self.idle_parts.of(&row.name) {
+            set(&mut json, "idleParts", parts);
+        }
+        json
+    }
 }
 
 /// The sorting, paging and search parameters of a list request.
@@ -103,7 +151,11 @@ impl DashboardListQuery {
     }
 
     /// Returns one page of `rows`, with totals over all rows.
-    fn page(&self, mut rows: Vec<&DashboardStatsRow>, time_ms: u64) -> Map<String, Value> {
+    fn page(
+        &self,
+        mut rows: Vec<&DashboardStatsRow>,
+        snapshot: &DashboardSnapshot,
+    ) -> Map<String, Value> {
         let mut totals = DashboardStatsRow::default();
         rows.iter().for_each(|row| totals.add(row));
         if !self.search.is_empty() {
@@ -114,9 +166,15 @@ impl DashboardListQuery {
             rows.sort_by(|a, b| value(b).total_cmp(&value(a)));
         }
         let offset = self.offset.min(rows.len().saturating_sub(1) / ROWS * ROWS);
-        let shown = rows.iter().skip(offset).take(ROWS).map(|row| row.json());
+        let shown = rows
+            .iter()
+            .skip(offset)
+            .take(ROWS)
+            .map(|row| snapshot.json(row));
         let fields = [
-            ("timeMs", time_ms.into()),
+            ("timeMs", snapshot.time_ms.into()),
+            ("lacksRates", snapshot.lacks_rates.into()),
+            ("silentBrokers", snapshot.silent_brokers.into()),
             ("totals", totals.json()),
             ("rows", shown.collect()),
             ("matching", rows.len().into()),
@@ -131,6 +189,11 @@ pub(super) async fn of_broker(api: ApiState, params: QueryParams) -> ApiResult {
     let selection = DashboardListQuery::read(&params)?;
     let snapshot = shared_snapshot(&api).await?;
     let mut page = list(&api, &snapshot, "", &params, &selection).await?;
+    if params.flag("withIdle") {
+        let loaded = &snapshot.survey.partitions;
+        let largest = idle_parts::largest(&api, loaded, &snapshot.topics, ROWS).await?;
+        page.insert("largestIdle".to_owned(), largest);
+    }
     page.insert("broker".to_owned(), snapshot.broker.clone());
     let format = crate::upgrade::StorageFormatStatus::read(&api).await.ok();
     page.insert("storageFormat".to_owned(), json!(format));
@@ -169,7 +232,7 @@ pub(super) async fn of_partitions(
         .filter(|row| row.partition().is_some_and(belongs))
         .collect();
     rows.sort_by_key(|row| row.partition().map(|(_, index)| index));
-    let mut page = selection.page(rows, snapshot.time_ms);
+    let mut page = selection.page(rows, &snapshot);
     let shown = page.get_mut("rows").and_then(Value::as_array_mut);
     for row in shown.into_iter().flatten() {
         if let Some(Ok(name)) = row
@@ -269,8 +332,11 @@ async fn list(
         None => {
             let mut totals = DashboardStatsRow::default();
             all.iter().for_each(|row| totals.add(row));
-            let mut page = selection.page(topics, snapshot.time_ms);
-            page.insert("totals".to_owned(), totals.json());
+            let (mut totals, parts) = (totals.json(), &snapshot.idle_parts);
+            let parts: u64 = topics.iter().map(|row| parts.of(&row.name)).sum();
+            set(&mut totals, "idleParts", parts);
+            let mut page = selection.page(topics, snapshot);
+            page.insert("totals".to_owned(), totals);
             page.insert(
                 "idle".to_owned(),
                 idle.iter().map(|row| row.topics).sum::<u64>().into(),
@@ -285,14 +351,14 @@ async fn list(
                 .map(|rest| Arc::from(format!("{prefix}{rest}")));
             let names = names.filter(|name: &Arc<str>| is_wanted(name));
             let sums = rows::by_group(&all, names.collect(), DashboardStatsRow::namespace);
-            Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
+            Ok(selection.page(sums.iter().collect(), snapshot))
         }
         Some("tenant") => {
             let names = api.store.names(Table::Tenant.all()).await?.into_iter();
             let names = names.filter(|name| format!("{name}/").starts_with(prefix));
             let names = names.map(Arc::from).collect();
             let sums = rows::by_group(&all, names, DashboardStatsRow::tenant);
-            Ok(selection.page(sums.iter().collect(), snapshot.time_ms))
+            Ok(selection.page(sums.iter().collect(), snapshot))
         }
         Some("subscription") => {
             let DashboardRowSet {
@@ -302,8 +368,7 @@ async fn list(
             } = &snapshot.survey;
             let is_wanted = |row: &&DashboardStatsRow| is_wanted(row.namespace());
             let sums = rows::by_subscription(subscriptions, &snapshot.topics);
-            let mut page =
-                selection.page(sums.iter().filter(is_wanted).collect(), snapshot.time_ms);
+            let mut page = selection.page(sums.iter().filter(is_wanted).collect(), snapshot);
             let count = |rows: &[DashboardStatsRow]| {
                 rows.iter()
                     .filter(is_wanted)
@@ -346,6 +411,8 @@ pub(crate) struct BrokerDashboardSummary {
     idle: Vec<DashboardStatsRow>,
     events: Vec<BrokerHistoryEvent>,
     broker: Value,
+    #[serde(default)]
+    lacks_rates: bool,
 }
 
 pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerDashboardSummary, ApiError> {
@@ -358,6 +425,7 @@ pub(crate) async fn own_part(api: &ApiState) -> Result<BrokerDashboardSummary, A
         subscriptions: subscriptions.cloned().collect(),
         events: api.diagnostics.history.lock().await.events(),
         broker: snapshot.broker.clone(),
+        lacks_rates: snapshot.lacks_rates,
     })
 }
 
@@ -408,6 +476,7 @@ async fn joined_snapshot(
     let (mut broker, mut brokers) = (own.broker.clone(), placement::brokers_json(&map));
     let (mut survey, mut seen) = (DashboardRowSet::default(), Vec::new());
     let (mut found, mut diagnoses) = (cluster::of_map(&map), Vec::new());
+    let (mut lacks_rates, mut silent_brokers) = (false, 0);
     let others = others.into_iter().map(|(peer, part)| (peer.id, part));
     for (id, part) in others.chain([(map.me, Ok(own))]) {
         // The broker may have left the cluster in the meantime.
@@ -422,11 +491,15 @@ async fn joined_snapshot(
         match part {
             Ok(mut part) => {
                 part.describe(row);
+                lacks_rates |= part.lacks_rates;
                 diagnoses.extend(part.broker.get_mut("why").map(Value::take));
                 seen.append(&mut part.events);
                 part.add_rows_to(&mut survey);
             }
-            Err(error) => found.push(cluster::unreachable(&peer.name, &error.to_string())),
+            Err(error) => {
+                silent_brokers += 1;
+                found.push(cluster::unreachable(&peer.name, &error.to_string()));
+            }
         }
     }
     survey.sort();
@@ -439,14 +512,9 @@ async fn joined_snapshot(
         json!({ "broker": own_name(&map), "brokers": brokers, "shards": shards }),
     );
     let snapshot = DashboardSnapshot {
-        taken,
-        expires: expiry(taken),
-        _charge: charge(api, &survey),
-        time_ms,
-        topics: rows::by_topic(&survey.partitions, &survey.idle, composites(api).await?),
-        survey,
-        complete: false,
-        broker,
+        lacks_rates,
+        silent_brokers,
+        ..DashboardSnapshot::new(api, (taken, time_ms), (survey, true), broker).await?
     };
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
@@ -498,10 +566,10 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiE
     let scan = api.cores.scan();
     let mut survey = DashboardRowSet::take(api, &scan).await?;
     let complete = scan.is_complete();
-    if let Some(last) = last
-        .as_ref()
-        .filter(|last| last.complete && taken - last.taken <= RATE_SPAN)
-    {
+    let earlier = last.as_ref();
+    let earlier = earlier.filter(|last| last.complete && taken - last.taken <= RATE_SPAN);
+    let lacks_rates = earlier.is_none();
+    if let Some(last) = earlier {
         survey.measure(&last.survey, (taken - last.taken).as_secs_f64());
     }
     let query = collect_held(api, DiagnosisFilter::default()).await?;
@@ -509,7 +577,6 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiE
     report.findings.iter().for_each(|it| survey.mark(it));
     let why = report.finish(api, Some(&sample), false, ROWS).await;
     let disk = crate::health::storage(api, &sample).await;
-    let topics = rows::by_topic(&survey.partitions, &survey.idle, composites(api).await?);
     let vitals = vitals::of_broker(api, &sample).await;
     let events = api.diagnostics.history.lock().await.events();
     let broker = json!({
@@ -523,41 +590,42 @@ async fn current_snapshot(api: &ApiState) -> Result<Arc<DashboardSnapshot>, ApiE
         "vitals": vitals,
         "events": events,
     });
+    let survey = (survey, api.peers.is_none());
     let snapshot = DashboardSnapshot {
-        taken,
-        expires: expiry(taken),
-        _charge: charge(api, &survey),
-        time_ms,
-        survey,
-        topics,
         complete,
-        broker,
+        lacks_rates,
+        ..DashboardSnapshot::new(api, (taken, time_ms), survey, broker).await?
     };
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
 
-async fn composites(api: &ApiState) -> Result<PartitionedOrScalableTopics, ApiError> {
+/// The layout of each scalable topic, by the topic's full name.
+type ScalableLayouts = BTreeMap<Arc<str>, ScalableTopic>;
+
+async fn composites(
+    api: &ApiState,
+) -> Result<(PartitionedOrScalableTopics, ScalableLayouts), ApiError> {
     let stored = api.store.list(Table::Partitioned.all().into()).await?;
     let topics = stored.iter().filter_map(|(key, stored)| {
         let name = Table::Partitioned.topic(key)?;
         Some((name.into(), PartitionedTopic::read(&stored.value)?.count))
     });
     let records = api.store.list(Table::Scalable.all().into()).await?;
-    let scalable = records.iter().map(|(key, stored)| {
+    let layouts = records.iter().map(|(key, stored)| {
+        let name = [SCHEME, Table::Scalable.name(key).unwrap_or_default()].concat();
         // A scalable topic with an unreadable metadata record is listed without segments, so that
         // it can be deleted.
         let record = ScalableTopic::read(&stored.value).unwrap_or_default();
-        let name = [SCHEME, Table::Scalable.name(key).unwrap_or_default()]
-            .concat()
-            .into();
-        (
-            name,
-            record.active().len() as u32,
-            record.segments().len() as u32,
-        )
+        (name.into(), record)
     });
-    Ok(PartitionedOrScalableTopics {
+    let layouts: ScalableLayouts = layouts.collect();
+    let scalable = layouts.iter().map(|(name, record)| {
+        let (active, all) = (record.active().len(), record.segments().len());
+        (Arc::clone(name), active as u32, all as u32)
+    });
+    let composites = PartitionedOrScalableTopics {
         partitioned: topics.collect(),
         scalable: scalable.collect(),
-    })
+    };
+    Ok((composites, layouts))
 }

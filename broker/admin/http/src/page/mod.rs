@@ -1,16 +1,20 @@
 //! Routes that only the web UI uses, and that may change with it. The web UI's topic lists are in
 //! `diagnosis`, and its static files are in `ui`.
 
+mod count;
 mod messages;
 
 pub(super) use self::messages::SEARCHES;
 
+use crate::authentication::CredentialExpiryTime;
 use crate::policies::levels;
 use crate::routes::Operation::{
-    ManageBroker, ManagePolicies, ReadMessages, ReadTenant, ReadVersion,
+    InspectTopic, ManageBroker, ManagePolicies, ReadMessages, ReadTenant, ReadVersion,
+    UseSubscription,
 };
 use crate::routes::{AuthorizedRoutes, get, post};
-use crate::{ApiResult, ApiState, response};
+use crate::{ApiResult, ApiState, response, wall_ms};
+use axum::http::request::Parts;
 use serde_json::json;
 use vela_control::audit::AdminCaller;
 use vela_engine::authorization::{Authorizer, ProtectedResource, RolePermissions};
@@ -22,6 +26,22 @@ pub(super) fn routes() -> AuthorizedRoutes {
         .route(
             "/namespaces/{tenant}/{namespace}/policyLevels",
             get(ManagePolicies, levels::of_namespace),
+        )
+        .route(
+            "/persistent/{tenant}/{namespace}/{topic}/countMessages",
+            get(InspectTopic, count::of_topic),
+        )
+        .route(
+            "/persistent/{tenant}/{namespace}/{topic}/subscription/{subscription}/countMessages",
+            get(UseSubscription, count::of_topic),
+        )
+        .route(
+            "/scalable/{tenant}/{namespace}/{topic}/countMessages",
+            get(InspectTopic, count::of_scalable),
+        )
+        .route(
+            "/scalable/{tenant}/{namespace}/{topic}/subscriptions/{subscription}/countMessages",
+            get(UseSubscription, count::of_scalable),
         )
         .merge(topic_routes("persistent"))
         .merge(topic_routes("non-persistent"))
@@ -41,9 +61,9 @@ fn topic_routes(domain: &str) -> AuthorizedRoutes {
         )
 }
 
-/// Returns the caller's role, whether the role is a super user, and the tenants that it
-/// administers. The web UI uses this to choose its start page.
-async fn access(api: ApiState, actor: AdminCaller) -> ApiResult {
+/// Returns the caller's role, whether the role is a super user, the tenants that it administers, and
+/// how long its credentials last. The web UI uses this to choose its start page.
+async fn access(api: ApiState, actor: AdminCaller, request: Parts) -> ApiResult {
     let tenants = api.store.list(Table::Tenant.all().into()).await?;
     let authorizer = Authorizer::of(&api.settings());
     let principal = actor.principal.as_ref();
@@ -66,6 +86,12 @@ async fn access(api: ApiState, actor: AdminCaller) -> ApiResult {
         "superUser": is_super_user,
         "tenants": administered.collect::<Vec<_>>(),
     });
+    if let Some(CredentialExpiryTime(at)) = request.extensions.get()
+        && let Some(access) = access.as_object_mut()
+    {
+        // A duration, because the browser's clock may differ.
+        access.insert("expiresInMs".into(), at.saturating_sub(wall_ms()).into());
+    }
     if !is_super_user
         && authorizer.is_some_and(|it| it.may_look(principal))
         && let Some(access) = access.as_object_mut()
