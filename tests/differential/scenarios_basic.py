@@ -99,6 +99,9 @@ def _numbers(stats, names=NUMBERS):
 
 def _some(stats, names):
     if isinstance(stats, dict):
+        # Only Vela counts these (docs/internals/differences.md).
+        if stats.get("type") in ("Exclusive", "Failover"):
+            names = set(names) - {"unackedMessages"}
         return {k: _some(v, names) for k, v in stats.items() if isinstance(v, (dict, list)) or k in names}
     if isinstance(stats, list):
         return [_some(v, names) for v in stats]

@@ -10,7 +10,8 @@ use vela_engine::name::TopicName;
 /// Ask a running broker or cluster why producers, consumers or subscriptions are waiting
 #[derive(Args)]
 struct DiagnoseCommandArgs {
-    /// Show only this tenant. Defaults to the tenant that your role administers
+    /// Show only this tenant. Defaults to the tenant that your role administers, or else to your
+    /// role's own clients
     #[arg(long, value_name = "NAME", conflicts_with = "memory")]
     tenant: Option<String>,
     /// Show only this topic, or its partitions
@@ -79,9 +80,10 @@ impl DiagnoseCommandArgs {
             .as_deref()
             .and_then(|it| TopicName::parse(it).ok());
         match (tenants.as_slice(), topic) {
-            _ if self.memory => Ok(None),
             ([], _) => Ok(None),
-            (_, Some(topic)) => Ok(Some(topic.tenant().to_owned())),
+            (_, Some(topic)) => Ok(tenants
+                .contains(&topic.tenant())
+                .then(|| topic.tenant().to_owned())),
             ([only], None) => Ok(Some((*only).to_owned())),
             (_, None) => Err(format!(
                 "the role administers several tenants: choose one of {} with --tenant",
@@ -100,13 +102,23 @@ impl DiagnoseCommandArgs {
                 .get_if_allowed("/admin/v2/brokers/why", query.iter().copied())?
             {
                 Ok(answer) => return Ok(answer),
-                Err(refusal) => self.administered_tenant()?.ok_or(refusal)?,
+                Err(refusal) if self.memory => return Err(refusal),
+                Err(refusal) => match self.administered_tenant()? {
+                    Some(tenant) => tenant,
+                    None if self.disk => return Err(refusal),
+                    None => return self.of_own_clients(query),
+                },
             },
         };
         self.connection.get(
             &format!("/admin/v2/tenants/{}/why", encoded(&tenant)),
             query.iter().copied(),
         )
+    }
+
+    fn of_own_clients(&self, query: &[(&str, &str)]) -> Result<Value, String> {
+        let answer = (self.connection).get("/admin/v2/brokers/why/own", query.iter().copied());
+        answer.inspect(|_| eprintln!("vela why: only the clients of your role are shown"))
     }
 
     fn ask(&self) -> Result<String, String> {

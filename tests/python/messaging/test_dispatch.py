@@ -142,13 +142,13 @@ class TestConsumerStats:
         for rate in ("msgRateOut", "msgThroughputOut", "msgRateRedeliver", "msgRateExpired", "messageAckRate"):
             assert stats[rate] >= 0
 
-    def test_exclusive_counts_no_unacked(self, raw, topic, publish):
+    def test_only_vela_counts_the_unacked_of_exclusive(self, raw, topic, publish, is_vela):
         publish(2)
         raw.subscribe(topic, "s", "Exclusive")
         raw.flow(2)
         raw.messages(2)
         stats = raw.stats()
-        assert (stats["type"], stats["unackedMessages"], stats["msgBacklog"]) == ("Exclusive", 0, 2)
+        assert (stats["type"], stats["unackedMessages"], stats["msgBacklog"]) == ("Exclusive", 2 * is_vela, 2)
 
 
 class TestShared:

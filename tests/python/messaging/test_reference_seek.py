@@ -51,14 +51,14 @@ def consumer(request, raw, topic, fill):
 
 class TestTargets:
     @pytest.mark.parametrize("at", [0, 4, 9])
-    def test_an_id_is_delivered_itself_and_acks_are_forgotten(self, raw, topic, consumer, at):
+    def test_an_id_is_delivered_itself_and_acks_are_forgotten(self, raw, topic, consumer, at, is_vela):
         positions, kind = consumer
         seek(raw, topic, kind, message_id=id_of(positions[at]))
         assert bodies(raw, 10 - at) == list(range(at, 10))
         raw.expect_silence(0.1)
         stats = raw.stats()
         assert stats["msgBacklog"] == 10 - at
-        assert stats["unackedMessages"] == (10 - at if kind == "Shared" else 0)
+        assert stats["unackedMessages"] == (10 - at if kind == "Shared" or is_vela else 0)
 
     @pytest.mark.parametrize("marker, expected", [(EARLIEST, list(range(10))), (LATEST, [])], ids=["earliest", "latest"])
     def test_markers(self, raw, topic, consumer, fill, marker, expected):

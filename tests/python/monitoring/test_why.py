@@ -107,7 +107,7 @@ def test_it_signs_in_by_token_password_and_certificate(why, make_broker, tmp_pat
     assert "sign in as a super user" in ask(status=1)
     for arguments in [("--basic-auth", "admin:wrong"), ("--token", "wrong"), ("--token", key.token("admin", expires_in=-1))]:
         assert "the credentials were not accepted" in ask(*arguments, status=1)
-    assert "tenant-role" in ask("--token", key.token("tenant-role"), status=1)
+    assert "tenant-role" in ask("--token", key.token("tenant-role"), "--memory", status=1)
     (tmp_path / "token").write_text("\n")
     assert "the file is empty" in ask("--token", f"file://{tmp_path}/token", status=1)
     assert "as the key of" in ask("--tls-certificate-file", pem, "--tls-key-file", authority.key, status=1)

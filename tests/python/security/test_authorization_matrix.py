@@ -31,6 +31,7 @@ OPEN = {
     "/": "nothing",
     "/ui/{file}": "nothing",
     "/admin/v2/brokers/access": "login",
+    "/admin/v2/brokers/why/own": "login",
     "/admin/v2/brokers/ready": "login",
     "/admin/v2/brokers/version": "login",
     "/ws/v3/consumer/{subscription}": "login",
@@ -109,7 +110,7 @@ def test_a_read_only_role_cannot_read_the_settings_of_connectors(make_broker, tm
 def test_why_answers_a_tenant_admin_about_that_tenant_only(make_broker, vela_binary, tmp_path):
     with secured_broker(make_broker, tmp_path) as broker:
         for role, flags, code in (("admin", [], 0), ("admin", ["--topic=sec/ns/t"], 0), ("admin", ["--tenant=other"], 1),
-                                  ("neighbour", ["--topic=sec/ns/t"], 1), ("consumer", [], 1)):
+                                  ("neighbour", ["--topic=sec/ns/t"], 1), ("consumer", ["--tenant=sec"], 1)):
             command = [vela_binary, "why", "--admin-url", broker.process.admin, "--token", broker.token(role), *flags]
             assert subprocess.run(command, timeout=60).returncode == code, (role, flags)
 

@@ -402,6 +402,7 @@ impl Engine {
                 tally,
             } => namespaces.set_count(from, &namespace, tally),
             CpuCoreMessage::PeerAnswered(outlet) => cx.output.answered(outlet.0),
+            CpuCoreMessage::Refused(refusal) => cx.refusals.record(*refusal, now),
             CpuCoreMessage::ShardsChanged => self.review_waiting(now),
             CpuCoreMessage::Peers(message) => self.for_peers(*message, now),
             CpuCoreMessage::Schema(request) => self.schemas.ask(cx, *request, now),
@@ -439,8 +440,9 @@ impl Engine {
             AdminRequest::GroupSizes(topic) => {
                 AdminResponse::GroupSizes(self.groups.sizes(topic.as_str()))
             }
-            AdminRequest::Held { from } => {
-                AdminResponse::Held(self.sessions.throttled_connections(&self.cx, from, now))
+            AdminRequest::Held { from, role } => {
+                let (cx, role) = (&self.cx, role.as_deref());
+                AdminResponse::Held(self.sessions.throttled_connections(cx, from, role, now))
             }
             request => return self.host.admin(&mut self.cx, responder, request, now),
         };

@@ -557,6 +557,8 @@ pub enum CpuCoreMessage {
         client: ProducerOrConsumerRef,
         member: Arc<ConsumerGroupMember>,
     },
+    /// A request was refused that names a topic of this core, or none.
+    Refused(Box<crate::access::refusals::Refusal>),
     /// A segment's answer to a consumer group that may be stuck on a sealed segment.
     SegmentProgress(Arc<ConsumerGroupName>, SegmentProgress),
     /// A persistent topic was created or deleted in a namespace that this core watches.

@@ -285,9 +285,7 @@ fn a_refusal_is_a_finding_while_it_is_recent_and_the_permission_is_missing() {
         };
         let causes = crate::diagnosis::causes_of(world, filter).into_iter();
         let times = causes.filter_map(|cause| match cause {
-            WaitReason::Unauthorized { times, reason, .. } if reason.contains("Role 'app'") => {
-                Some(times)
-            }
+            WaitReason::Refused { times, text, .. } if text.contains("Role 'app'") => Some(times),
             _ => None,
         });
         times.collect()

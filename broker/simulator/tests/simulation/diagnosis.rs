@@ -42,7 +42,14 @@ pub(crate) fn ask(world: &mut World, core: u16, request: AdminRequest) -> AdminR
 /// Queries the cores as HTTP does. Returns the findings, page by page.
 fn pages(world: &mut World, filter: DiagnosisFilter) -> Vec<Vec<DiagnosisFinding>> {
     world.run_until_idle();
-    let AdminResponse::Held(page) = ask(world, 0, AdminRequest::Held { from: 0 }) else {
+    let AdminResponse::Held(page) = ask(
+        world,
+        0,
+        AdminRequest::Held {
+            from: 0,
+            role: None,
+        },
+    ) else {
         panic!("no connections");
     };
     let held = page.held.into_iter().collect();
@@ -160,10 +167,14 @@ fn missing_acks_are_blamed_on_a_held_connection() {
     publish(&mut world, &client, 100, 1);
     let rate = WaitReason::TopicRate(Some(LimitConfigLevel::Setting));
     only(&mut world, &rate);
-    world.pass(6000, 100);
-    assert_eq!(
-        causes(&mut world),
-        [rate, WaitReason::SharedConnection(None)]
+    world.pass(7500, 100);
+    let found = causes(&mut world);
+    assert!(
+        matches!(
+            &found[..],
+            [first, WaitReason::AwaitingAcks { .. }, WaitReason::SharedConnection(None)] if *first == rate
+        ),
+        "{found:?}"
     );
 }
 
@@ -318,14 +329,35 @@ fn a_subscription_lacks_permits_then_acks_then_consumers() {
             (WaitSeverity::Stopped, ran_out)
         );
         client.flow(&mut world, 7, 100);
-        assert_eq!(causes(&mut world), []);
-        world.advance(5000);
-        only(&mut world, &WaitReason::AwaitingAcks(5));
+        let (entries, messages) = (5, 5);
+        let wait = only(&mut world, &WaitReason::AwaitingAcks { entries, messages });
+        assert_eq!(wait.since_ms, ran_out, "the oldest message counts");
         client.say(&mut world, &say::close_consumer(7, 99));
         assert_eq!(
             only(&mut world, &WaitReason::NoConsumer(5)).since_ms,
             world.now.wall_ms
         );
+    }
+}
+
+#[test]
+fn traffic_does_not_hide_a_consumer_that_never_acknowledges() {
+    for shared in [false, true] {
+        let (mut world, topic, mut client) = setup(|_| {});
+        client.consume(&mut world, &topic, "s", shared, 7, 1000);
+        let began = world.now.wall_ms;
+        for number in 0..70 {
+            client.publish(&mut world, 1, number, "x");
+            // The oldest message is sampled every 2 s.
+            if !(5..7).contains(&number) {
+                assert_eq!(causes(&mut world).is_empty(), number < 5);
+            }
+            world.advance(1000);
+        }
+        let (entries, messages) = (70, 70);
+        let wait = only(&mut world, &WaitReason::AwaitingAcks { entries, messages });
+        assert_eq!(wait.severity, WaitSeverity::Stopped);
+        assert!(wait.since_ms < began + 3000);
     }
 }
 
@@ -431,7 +463,7 @@ fn draining_keys_name_their_holder() {
             client.publish_keyed(&mut world, id * 20 + key, &format!("k{key}"), "x");
         }
     }
-    only(&mut world, &WaitReason::KeysDraining("old".into()));
+    only(&mut world, &WaitReason::KeysDraining(Some("old".into())));
     client.say(&mut world, &say::close_consumer(7, 99));
     assert_eq!(causes(&mut world), []);
 }

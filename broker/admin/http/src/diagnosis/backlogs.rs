@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use vela_codec::entry::Entry;
 use vela_control::cores::CpuCoreAdminRequestSender;
+use vela_engine::admin::diagnosis::{DiagnosisFinding, WaitReason};
 use vela_engine::admin::{AdminResponse, SubscriptionMetrics, TopicMetrics, TopicRequest};
 use vela_engine::name::TopicName;
 
@@ -144,6 +145,25 @@ pub(super) struct BacklogSampleCache {
 }
 
 impl BacklogSampleCache {
+    /// Counts the messages of a backlog that lacks a consumer, as the web UI's lists do.
+    pub(super) fn count(
+        &self,
+        DiagnosisFinding { subject, wait }: &DiagnosisFinding,
+    ) -> BacklogMessageCount {
+        let (WaitReason::NoConsumer(entries), Some(extent)) = (&wait.cause, subject.backlog) else {
+            return BacklogMessageCount::Unknown;
+        };
+        let backlog = BacklogCounters {
+            entries: *entries,
+            span: extent.span,
+            oldest_ms: extent.oldest_ms,
+            entries_in: extent.entries_in,
+            messages_in: extent.messages_in,
+        };
+        let key = subject.topic.clone().zip(subject.subscription.clone());
+        backlog.count(key.and_then(|it| self.known().get(&it).copied()))
+    }
+
     fn known(&self) -> MutexGuard<'_, HashMap<BacklogSampleKey, BacklogSampleResult>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -12,6 +12,7 @@ mod jobs;
 mod journal;
 mod keepers;
 mod overview;
+mod refusals;
 mod remedies;
 mod replication;
 mod rows;
@@ -28,15 +29,16 @@ mod vitals;
 pub(crate) use self::overview::{OVERVIEW, forget_old, own_part};
 
 use self::overview::DashboardSnapshot;
-use self::scan::{collect_held, scan_findings};
+use self::scan::{collect_for, collect_held, scan_findings};
 use crate::params::QueryParams;
 use crate::pool::FairPermitPool;
 use crate::publish_time::{OPTIONAL_READ, publish_time};
 use crate::response::{self, ApiError};
-use crate::routes::Operation::{InspectTopic, ManageBroker, ReadTenant};
+use crate::routes::Operation::{DiagnoseOwnClients, InspectTopic, ManageBroker, ReadTenant};
 use crate::routes::{AuthorizedRoutes, get};
 use crate::upgrade::StorageFormatStatus;
 use crate::{ApiResult, ApiState, BrokerMetricsSnapshot, wall_ms};
+use axum::Extension;
 use axum::extract::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -53,6 +55,7 @@ use vela_engine::admin::diagnosis::{
     WaitReason, WaitSeverity,
 };
 use vela_engine::name::TopicName;
+use vela_engine::principal::Principal;
 use vela_metadata::Table;
 use vela_system::stalls::DetectedStall;
 
@@ -112,6 +115,10 @@ pub(super) fn routes() -> AuthorizedRoutes {
     AuthorizedRoutes::new()
         .route("/admin/v2/brokers/why", get(ManageBroker, why))
         .route(
+            "/admin/v2/brokers/why/own",
+            get(DiagnoseOwnClients, why_of_role),
+        )
+        .route(
             "/admin/v2/broker-stats/overview",
             get(ManageBroker, overview::of_broker),
         )
@@ -125,7 +132,19 @@ pub(super) fn routes() -> AuthorizedRoutes {
 }
 
 async fn why(api: ApiState, params: QueryParams) -> ApiResult {
-    explain(&api, &params, None).await
+    explain(&api, &params, None, None).await
+}
+
+async fn why_of_role(
+    api: ApiState,
+    caller: Option<Extension<Principal>>,
+    params: QueryParams,
+) -> ApiResult {
+    let Some(Extension(caller)) = caller else {
+        let text = "Clients have no roles, because authentication is off";
+        return Err(response::precondition_failed(text));
+    };
+    explain(&api, &params, Some(""), Some(caller.client())).await
 }
 
 async fn why_in_tenant(
@@ -133,7 +152,7 @@ async fn why_in_tenant(
     Path(tenant): Path<String>,
     params: QueryParams,
 ) -> ApiResult {
-    explain(&api, &params, Some(&tenant)).await
+    explain(&api, &params, Some(&tenant), None).await
 }
 
 /// The parameters of a diagnosis request.
@@ -142,6 +161,10 @@ pub(crate) struct DiagnosisRequest {
     filter: DiagnosisFilter,
     /// The tenant whose admin made the request, or `None` for a super user.
     tenant: Option<String>,
+    /// The role that asks about its own clients. `tenant` is then empty, which matches no topic, so
+    /// that a broker that does not know this field reports nothing.
+    #[serde(default)]
+    role: Option<String>,
     only_waiting: bool,
     /// Whether to list the largest topics even if the disk is not full.
     #[serde(default)]
@@ -160,12 +183,18 @@ pub(crate) struct BrokerDiagnosisReport {
     json: Value,
 }
 
-async fn explain(api: &ApiState, params: &QueryParams, tenant: Option<&str>) -> ApiResult {
+async fn explain(
+    api: &ApiState,
+    params: &QueryParams,
+    tenant: Option<&str>,
+    role: Option<&str>,
+) -> ApiResult {
     let question = DiagnosisRequest {
         filter: filter(params)?,
         tenant: tenant.map(str::to_owned),
+        role: role.map(str::to_owned),
         only_waiting: params.flag("onlyWaiting"),
-        disk: params.flag("disk"),
+        disk: params.flag("disk") && role.is_none(),
     };
     let mut report = match &api.peers {
         Some(peers) => cluster::report(api, peers, &question).await?,
@@ -227,7 +256,7 @@ pub(crate) async fn own_report(
     let permit =
         tokio::time::timeout(api.cores.timeout, api.diagnostics.running.take(api.owner())).await;
     let _permit = permit.map_err(|_| busy())?;
-    let query = collect_held(api, question.filter.clone()).await?;
+    let query = collect_for(api, question.filter.clone(), question.role.clone()).await?;
     let scan = api.cores.scan();
     let report = diagnose(api, &query, question.tenant.as_deref()).await?;
     let (matches, complete) = (
@@ -347,20 +376,19 @@ impl DiagnosticFindingCollector {
             mistakes.extend(replication::of_leader(api));
         }
         let Some(peers) = &api.peers else {
-            return cluster::join(mistakes, vec![self.json(shown)], most);
+            return cluster::join(mistakes, vec![self.json(api, shown)], most);
         };
         for DiagnosisFinding { wait, .. } in &mut self.findings {
             if matches!(wait.cause, WaitReason::LogBuffer | WaitReason::SlowDisk) {
                 wait.cause = WaitReason::Bucket(ObjectStoreProblemKind::JournalBehind);
             }
         }
-        let own = cluster::join(mistakes, vec![self.json(shown)], most);
+        let own = cluster::join(mistakes, vec![self.json(api, shown)], most);
         cluster::of_member(&peers.cluster, own, sample, most).await
     }
 
-    /// Adds diagnostic findings about requests that were denied authorization. A denied lookup
-    /// names only a topic, so if the filter names no topic, the denial is reported only when other
-    /// findings concern that topic.
+    /// Adds the findings about refused requests. If the filter names no topic, a request without
+    /// the wanted name, such as a lookup, is reported only when other findings concern its topic.
     fn add_refusals(&mut self, mut refusals: Vec<DiagnosisFinding>, filter: &DiagnosisFilter) {
         if filter.topic.is_none() && filter.is_below_topic() {
             let topics = self
@@ -370,6 +398,8 @@ impl DiagnosticFindingCollector {
             let topics: BTreeSet<&str> = topics.map(TopicName::base).collect();
             refusals.retain(|DiagnosisFinding { subject, .. }| {
                 subject.subscription.is_some() && filter.subscription.is_some()
+                    || subject.producer.is_some() && filter.producer.is_some()
+                    || subject.consumer.is_some() && filter.consumer.is_some()
                     || subject
                         .topic
                         .as_ref()
@@ -391,13 +421,13 @@ impl DiagnosticFindingCollector {
         self.findings.truncate(FINDINGS);
     }
 
-    fn json(&self, most: usize) -> Value {
+    fn json(&self, api: &ApiState, most: usize) -> Value {
         let now_ms = wall_ms();
         let findings = self
             .findings
             .iter()
             .take(most)
-            .map(|finding| sentences::json(finding, now_ms));
+            .map(|it| sentences::counted_json(it, api.diagnostics.samples.count(it), now_ms));
         let counts = self.counts.iter();
         let counts = counts.map(|(severity, count)| (sentences::state(*severity), *count));
         json!({
@@ -409,7 +439,8 @@ impl DiagnosticFindingCollector {
 }
 
 /// Collects the diagnostic findings of all cores (engine threads). If `tenant` is given, includes
-/// only findings about that tenant's topics, and reveals no topic of another tenant.
+/// only findings about that tenant's topics, and reveals no topic of another tenant. The
+/// cores themselves apply [`DiagnosisQuery::own`].
 async fn diagnose(
     api: &ApiState,
     query: &Arc<DiagnosisQuery>,
@@ -417,18 +448,19 @@ async fn diagnose(
 ) -> Result<DiagnosticFindingCollector, ApiError> {
     let cores = &api.cores;
     let is_hidden = |topic: &Option<TopicName>| {
-        tenant.is_some() && topic.as_ref().map(TopicName::tenant) != tenant
+        query.own.is_none() && tenant.is_some() && topic.as_ref().map(TopicName::tenant) != tenant
     };
     let mut report = DiagnosticFindingCollector::default();
     let mut unexplained: BTreeSet<_> = query.held.keys().collect();
     let mut refusals = Vec::new();
     scan_findings(cores, query, |finding| {
-        if let Some((session, _)) = &finding.subject.connection {
+        let is_refusal = matches!(finding.wait.cause, WaitReason::Refused { .. });
+        if let Some((session, _)) = finding.subject.connection.as_ref().filter(|_| !is_refusal) {
             unexplained.remove(session);
         }
         match finding.wait.cause {
             _ if is_hidden(&finding.subject.topic) => {}
-            WaitReason::Unauthorized { .. } => refusals.push(finding),
+            WaitReason::Refused { .. } => refusals.push(finding),
             _ => report.add(finding),
         }
     })

@@ -1,7 +1,7 @@
 //! The advice that a diagnostic finding gives for each reason why a client or subscription is
 //! waiting.
 
-use super::{bucket, keepers, replication, transactions};
+use super::{bucket, keepers, refusals, replication, transactions};
 use vela_engine::admin::DispatchRateScope;
 use vela_engine::admin::diagnosis::{LimitConfigLevel, LimitUnit, WaitDiagnosis, WaitReason};
 
@@ -16,7 +16,7 @@ const CONSUMER_UNACKED: &str = "acknowledge or skip down to half the limit, or r
 const SUBSCRIPTION_UNACKED: &str = "acknowledge or skip below half the limit, or raise `maxUnackedMessagesPerSubscription` or its policy";
 const BROKER_UNACKED: &str = "acknowledge or skip them, or raise `maxUnackedMessagesPerBroker`";
 const SUBSCRIPTION_MEMORY: &str = "acknowledge or skip them, or give the broker more memory";
-const AWAITING_ACKS: &str = "acknowledge or skip it, or unload the topic to redeliver it";
+const AWAITING_ACKS: &str = "the application must acknowledge or reject its messages, and closing the consumer redelivers them";
 const REDELIVERED: &str = "give the consumers a dead letter policy, or skip the entry";
 
 pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
@@ -64,7 +64,7 @@ pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
         WaitReason::SubscriptionUnacked => SUBSCRIPTION_UNACKED,
         WaitReason::BrokerUnacked => BROKER_UNACKED,
         WaitReason::SubscriptionMemory(_) => SUBSCRIPTION_MEMORY,
-        WaitReason::AwaitingAcks(_) => AWAITING_ACKS,
+        WaitReason::AwaitingAcks { .. } => AWAITING_ACKS,
         WaitReason::KeysDraining(_) => "that consumer must acknowledge them or disconnect",
         WaitReason::KeysUnassigned => "start a consumer whose sticky hash ranges cover them",
         WaitReason::Delayed { .. } | WaitReason::Seeking | WaitReason::Scalable(_) => {
@@ -74,7 +74,7 @@ pub(super) fn remedy(wait: &WaitDiagnosis) -> &'static str {
         WaitReason::FailoverDelay => "it starts after `activeConsumerFailoverDelayTimeMillis`",
         WaitReason::Redelivered { .. } => REDELIVERED,
         WaitReason::OpenTransaction(_) | WaitReason::TransactionAcks(_) => transactions::REMEDY,
-        WaitReason::Unauthorized { .. } => "grant the role that permission, or stop the client",
+        WaitReason::Refused { kind, .. } => refusals::remedy(kind),
         WaitReason::Unreadable(_) => "put its file back, or give up only what is unreadable with ",
         WaitReason::DamagedShard(_) => "stop the broker, and run `vela check` and `vela repair`",
         WaitReason::Job(cause) => super::jobs::remedy(cause),

@@ -100,7 +100,7 @@ pub(super) fn remedy(
             "start a consumer, or delete the subscription with {} if it is not needed",
             delete(name)
         ),
-        (WaitReason::AwaitingAcks(_), _) => {
+        (WaitReason::AwaitingAcks { .. }, _) => {
             "acknowledge it, or restart the consumers' clients: a closed stream consumer can keep a segment".into()
         }
         (WaitReason::Redelivered { .. }, _) => {

@@ -1,12 +1,12 @@
 //! Collects the pages of a diagnosis from all cores.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use vela_control::cores::CpuCoreAdminRequestSender;
 use vela_engine::admin::diagnosis::{
     DiagnosisFilter, DiagnosisFinding, DiagnosisFindingsPage, DiagnosisQuery, LimitUsage,
-    ObjectStoreProblemKind, WaitReason,
+    ObjectStoreProblemKind, OwnClients, WaitReason,
 };
 use vela_engine::admin::{AdminRequest, AdminResponse};
 use vela_engine::message::CoreId;
@@ -19,19 +19,30 @@ pub(super) async fn collect_held(
     api: &ApiState,
     filter: DiagnosisFilter,
 ) -> Result<Arc<DiagnosisQuery>, ApiError> {
-    let mut held = BTreeMap::new();
+    collect_for(api, filter, None).await
+}
+
+/// Like [`collect_held`], for a diagnosis that may be restricted to the clients of one `role`.
+pub(super) async fn collect_for(
+    api: &ApiState,
+    filter: DiagnosisFilter,
+    role: Option<String>,
+) -> Result<Arc<DiagnosisQuery>, ApiError> {
+    let (mut held, mut sessions) = (BTreeMap::new(), BTreeSet::new());
     for core in api.cores.ids() {
         let mut next = Some(0);
         while let Some(from) = next {
+            let role = role.clone();
             let page = match api
                 .cores
-                .ask_core(core, AdminRequest::Held { from })
+                .ask_core(core, AdminRequest::Held { from, role })
                 .await?
             {
                 AdminResponse::Held(page) => page,
                 other => return Err(unexpected(&other)),
             };
             held.extend(page.held);
+            sessions.extend(page.own);
             next = page.next;
         }
     }
@@ -57,6 +68,7 @@ pub(super) async fn collect_held(
     Ok(Arc::new(DiagnosisQuery {
         filter,
         held,
+        own: role.map(|role| OwnClients { role, sessions }),
         ..DiagnosisQuery::default()
     }))
 }
@@ -70,9 +82,8 @@ pub(super) async fn scan_findings(
     let scan = cores.scan();
     scan_pages(cores, query, |core, page| {
         for finding in page.findings {
-            // An authorization denial is reported by the core (engine thread) of the client's
-            // connection, regardless of which core owns the topic.
-            let refusal = matches!(finding.wait.cause, WaitReason::Unauthorized { .. });
+            // A refused lookup is reported whichever broker owns the topic.
+            let refusal = matches!(finding.wait.cause, WaitReason::Refused { .. });
             let topic = finding.subject.topic.as_ref();
             if refusal || topic.is_none_or(|topic| scan.includes(core, topic)) {
                 each(finding);

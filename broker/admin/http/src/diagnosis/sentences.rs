@@ -4,12 +4,12 @@
 //! Names come from clients and end up in terminals, so they are quoted and their control characters
 //! are escaped.
 
+use super::backlogs::BacklogMessageCount;
 use super::remedies::remedy;
-use super::{bucket, keepers, replication, scalable, transactions};
+use super::{bucket, keepers, refusals, replication, scalable, transactions};
 use crate::clock::time;
 use crate::params::encode;
 use serde_json::{Value, json};
-use std::net::SocketAddr;
 use vela_engine::admin::DispatchRateScope;
 use vela_engine::admin::diagnosis::{
     DiagnosisFilter, DiagnosisFinding, DiagnosisSubject, LimitUnit, LimitUsage, WaitDiagnosis,
@@ -24,17 +24,34 @@ const NAME_CHARS: usize = 200;
 
 /// Converts a finding to the admin API's JSON.
 pub(super) fn json(finding: &DiagnosisFinding, now_ms: u64) -> Value {
+    counted_json(finding, BacklogMessageCount::Unknown, now_ms)
+}
+
+fn advice(finding: &DiagnosisFinding) -> String {
     let DiagnosisFinding { subject, wait } = finding;
-    let holder = transactions::holder(&wait.cause);
     let mut remedy = remedy(wait).to_owned();
-    remedy.extend(holder.map(transactions::abort_command));
+    remedy.extend(transactions::holder(&wait.cause).map(transactions::abort_command));
     remedy.extend(replication::skip_command(finding));
     if let Some(own) = scalable::remedy(finding, &remedy) {
         remedy = own;
     } else if let (WaitReason::Unreadable(_), Some(topic)) = (&wait.cause, &subject.topic) {
         remedy += &format!("`POST {}/giveUpUnreadable`", topic_path(topic));
     }
-    let cause = cause(wait);
+    remedy
+}
+
+/// Converts a finding to the admin API's JSON. `count` is the size of its subscription's backlog.
+pub(super) fn counted_json(
+    finding: &DiagnosisFinding,
+    count: BacklogMessageCount,
+    now_ms: u64,
+) -> Value {
+    let DiagnosisFinding { subject, wait } = finding;
+    let (holder, remedy) = (transactions::holder(&wait.cause), advice(finding));
+    let cause = match wait.cause {
+        WaitReason::NoConsumer(entries) => no_consumer(entries, count),
+        _ => cause(wait),
+    };
     // Omit the segment from an "ok" finding, which is reported once for all segments of a scalable
     // topic.
     let segment = subject.segment.filter(|_| wait.cause != WaitReason::None);
@@ -49,6 +66,9 @@ pub(super) fn json(finding: &DiagnosisFinding, now_ms: u64) -> Value {
         ) =>
         {
             format!("{subject_text} has discarded {cause}.")
+        }
+        (WaitSeverity::Waiting, _) if matches!(wait.cause, WaitReason::Refused { .. }) => {
+            format!("{subject_text}: {cause}; {remedy}.")
         }
         (WaitSeverity::Ok, _) => format!("{subject_text} is not blocked by the broker."),
         (_, ms) if wait.since_ms == 0 || ms < 1000 => {
@@ -144,7 +164,7 @@ pub(super) fn reason(cause: &WaitReason) -> &'static str {
         WaitReason::SubscriptionUnacked => "subscription-unacked",
         WaitReason::BrokerUnacked => "broker-unacked",
         WaitReason::SubscriptionMemory(_) => "subscription-memory",
-        WaitReason::AwaitingAcks(_) => "awaiting-acks",
+        WaitReason::AwaitingAcks { .. } => "awaiting-acks",
         WaitReason::KeysDraining(_) => "keys-draining",
         WaitReason::KeysUnassigned => "keys-unassigned",
         WaitReason::Delayed { .. } => "delayed",
@@ -154,7 +174,7 @@ pub(super) fn reason(cause: &WaitReason) -> &'static str {
         WaitReason::Reading => "reading",
         WaitReason::Redelivered { .. } => "poison-message",
         WaitReason::Job(cause) => super::jobs::reason(*cause),
-        WaitReason::Unauthorized { .. } => "unauthorized",
+        WaitReason::Refused { kind, .. } => refusals::reason(*kind),
         WaitReason::OpenTransaction(_) => "open-transaction",
         WaitReason::TransactionAcks(_) => "transaction-acks",
         WaitReason::Unreadable(_) => "unreadable-entry",
@@ -175,11 +195,8 @@ pub(super) fn subject_text(
         Some(id) => format!("{} (segment {id})", quoted(&name)),
         None => quoted(&name),
     });
+    let address = (subject.connection.as_ref()).map_or("", |(_, address)| address);
     let Some(topic) = topic else {
-        let address = subject
-            .connection
-            .as_ref()
-            .map_or("", |(_, address)| address);
         return match cause {
             WaitReason::DamagedShard(shard) => format!("Every topic of shard {shard}"),
             WaitReason::Bucket(cause) if subject.connection.is_none() => {
@@ -192,14 +209,20 @@ pub(super) fn subject_text(
         return format!("Replication of {topic} to {}", quoted(cluster));
     }
     let names = [&subject.producer, &subject.consumer, &subject.subscription];
-    match names.map(|name| name.as_deref().map(quoted)) {
+    let text = match names.map(|name| name.as_deref().map(quoted)) {
         [Some(producer), ..] => format!("Producer {producer} on {topic}"),
         [_, Some(consumer), Some(sub)] => {
             format!("Consumer {consumer} of subscription {sub} on {topic}")
         }
         [_, _, Some(sub)] => format!("Subscription {sub} on {topic}"),
-        _ if matches!(cause, WaitReason::Unauthorized { .. }) => format!("A client of {topic}"),
+        // Only a client that was refused has a connection and no name.
+        _ if subject.connection.is_some() => format!("A client of {topic}"),
         _ => format!("Topic {topic}"),
+    };
+    match cause {
+        // The name may belong to a connected client too.
+        WaitReason::Refused { .. } => format!("{text} at {address}"),
+        _ => text,
     }
 }
 
@@ -236,7 +259,7 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
         WaitReason::BacklogQuota(name) => format!("{} is over the backlog quota{used}", sub(name)),
         WaitReason::Terminated => "the topic is terminated".into(),
         WaitReason::Migrating => MIGRATING.into(),
-        WaitReason::NoConsumer(n) => format!("it has a backlog of {} and no consumer", entries(*n)),
+        WaitReason::NoConsumer(n) => no_consumer(*n, BacklogMessageCount::Unknown),
         WaitReason::DispatchRate(level, period) => dispatch_rate(*level, *period, wait.usage),
         WaitReason::NoPermits(balance) => format!("it has no permits left (balance {balance})"),
         WaitReason::DeliveryWindow => format!("its socket has not yet accepted its messages{used}"),
@@ -245,8 +268,8 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
         WaitReason::SubscriptionUnacked => subscription_unacked(&used),
         WaitReason::BrokerUnacked => format!("its core has too many unacknowledged messages{used}"),
         WaitReason::SubscriptionMemory(bytes) => subscription_memory(*bytes, &used),
-        WaitReason::AwaitingAcks(n) => awaiting_acks(*n),
-        WaitReason::KeysDraining(name) => keys_draining(name),
+        WaitReason::AwaitingAcks { messages, .. } => awaiting_acks(*messages),
+        WaitReason::KeysDraining(name) => keys_draining(name.as_deref()),
         WaitReason::KeysUnassigned => "some keys hash to ranges that no consumer has".into(),
         WaitReason::Delayed { entries, until_ms } => delayed(*entries, *until_ms),
         WaitReason::Redelivered {
@@ -255,11 +278,12 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
             published_ms,
         } => redelivered(*position, *times, *published_ms),
         WaitReason::Job(cause) => super::jobs::cause(*cause),
-        WaitReason::Unauthorized {
-            peer,
+        WaitReason::Refused {
+            request,
             times,
-            reason,
-        } => unauthorized(*peer, *times, reason),
+            text,
+            ..
+        } => refusals::cause(*request, *times, text),
         WaitReason::OpenTransaction(holder) => transactions::holds_back(holder),
         WaitReason::TransactionAcks(holder) => transactions::has_acknowledged(holder),
         WaitReason::Standby => "another consumer of the Failover subscription is active".into(),
@@ -290,11 +314,9 @@ fn subscription_unacked(used: &str) -> String {
     format!("the subscription has too many unacknowledged messages{used}")
 }
 
-fn keys_draining(name: &str) -> String {
-    format!(
-        "keys have moved to another consumer while {} still holds messages with them",
-        quoted(name)
-    )
+fn keys_draining(name: Option<&str>) -> String {
+    let name = name.map_or_else(|| "the previous one".into(), quoted);
+    format!("keys have moved to another consumer while {name} still holds messages with them")
 }
 
 fn shared_connection(topic: &TopicName, rate: &str) -> String {
@@ -321,18 +343,30 @@ fn subscription_memory(bytes: u64, used: &str) -> String {
 /// Returns the size in entries of the backlog that a finding is about, if any.
 pub(super) fn backlog(cause: &WaitReason) -> Option<u64> {
     match cause {
-        WaitReason::NoConsumer(entries) | WaitReason::AwaitingAcks(entries) => Some(*entries),
+        WaitReason::NoConsumer(entries) | WaitReason::AwaitingAcks { entries, .. } => {
+            Some(*entries)
+        }
         _ => None,
     }
 }
 
+fn no_consumer(entries: u64, count: BacklogMessageCount) -> String {
+    let (precision, messages) = match count {
+        BacklogMessageCount::Exact(messages) => ("", messages),
+        BacklogMessageCount::Estimated(messages) => ("about ", messages),
+        BacklogMessageCount::Unknown => ("at least ", entries),
+    };
+    let messages = amount(messages, LimitUnit::Messages);
+    format!("it has a backlog of {precision}{messages} and no consumer")
+}
+
 fn awaiting_acks(count: u64) -> String {
-    let entries = entries(count);
-    format!("its backlog of {entries} is delivered but not acknowledged")
+    let messages = amount(count, LimitUnit::Messages);
+    format!("it has received {messages} that it has not acknowledged")
 }
 
 fn delayed(count: u64, until_ms: u64) -> String {
-    let (entries, until) = (entries(count), time(until_ms));
+    let (entries, until) = (amount(count, LimitUnit::Messages), time(until_ms));
     format!("delivery of {entries} is delayed, the first until {until}")
 }
 
@@ -354,14 +388,6 @@ fn exclusive_access(holder: Option<&str>) -> String {
     }
 }
 
-fn unauthorized(peer: SocketAddr, times: u64, reason: &str) -> String {
-    let reason = printable(reason);
-    match times {
-        1 => format!("the client at {peer} was refused ({reason})"),
-        _ => format!("clients were refused {times} times, last the one at {peer} ({reason})"),
-    }
-}
-
 /// Returns the error message for a diagnosis request whose filter matches no topic, subscription or
 /// client.
 pub(super) fn not_found(filter: &DiagnosisFilter, is_scalable: bool) -> String {
@@ -380,7 +406,7 @@ pub(super) fn not_found(filter: &DiagnosisFilter, is_scalable: bool) -> String {
         .into_iter()
         .filter_map(|(kind, name)| Some(format!("{kind} {}", quoted(name?))));
     let hint = match (&filter.producer, &filter.topic) {
-        (Some(_), None) => "; if the broker refuses it, ask about its topic",
+        (Some(_), None) => "; if it was refused without a name, ask about its topic",
         _ => "",
     };
     format!(

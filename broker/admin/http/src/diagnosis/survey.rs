@@ -101,9 +101,9 @@ impl DashboardRowSet {
     /// its topic. A blocked client marks the row only as slowed, not stopped, if other clients keep
     /// messages flowing.
     pub(super) fn mark(&mut self, DiagnosisFinding { subject, wait }: &DiagnosisFinding) {
-        // A client that was denied authorization does not affect the topic's health.
+        // A client that was refused does not affect the topic's health.
         let name = subject.topic.as_ref();
-        let name = name.filter(|_| !matches!(wait.cause, WaitReason::Unauthorized { .. }));
+        let name = name.filter(|_| !matches!(wait.cause, WaitReason::Refused { .. }));
         let Some(topic) = name.and_then(|it| find(&mut self.partitions, (it.as_str(), None)))
         else {
             return;

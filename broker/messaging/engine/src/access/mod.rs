@@ -2,3 +2,4 @@
 
 pub mod authentication;
 pub mod authorization;
+pub(crate) mod refusals;

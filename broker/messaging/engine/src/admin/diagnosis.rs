@@ -4,7 +4,7 @@
 //! its throttled connections, and then diagnoses its topics using the combined list.
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use super::metrics::TopicPageToken;
@@ -60,6 +60,70 @@ pub struct DiagnosisQuery {
     /// With [`DiagnosisFilter::keepers`], fills [`DiagnosisFindingsPage::unclaimed`] instead of
     /// reporting findings.
     pub lists_unclaimed: bool,
+    /// Restricts the diagnosis to the clients of one role.
+    pub own: Option<OwnClients>,
+}
+
+/// The clients of the role that asks for a diagnosis.
+#[derive(Debug, Clone)]
+pub struct OwnClients {
+    /// The role.
+    pub role: String,
+    /// Its sessions on this broker.
+    pub sessions: BTreeSet<ClientSessionRef>,
+}
+
+/// The figures from which the number of messages in a backlog is derived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BacklogExtent {
+    /// The backlog lies within this many last entries of the topic.
+    pub span: u64,
+    /// The publish time of its first entry in milliseconds since the Unix epoch; 0 if unknown.
+    pub oldest_ms: u64,
+    /// The entries that were published since the topic was loaded.
+    pub entries_in: u64,
+    /// The messages in those entries.
+    pub messages_in: u64,
+}
+
+/// What a client was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusedRequest {
+    /// Its connection.
+    Connection,
+    /// A question about a topic or a namespace.
+    Lookup,
+    /// To open a producer.
+    Producer,
+    /// To open a consumer or a reader.
+    Consumer,
+    /// A message of a connected producer, or its schema.
+    Message,
+}
+
+/// Why a client was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalKind {
+    /// Its credentials are invalid.
+    Credentials,
+    /// Its role lacks a permission.
+    Unauthorized,
+    /// Its schema is invalid or incompatible.
+    Schema,
+    /// Other clients have its name or its subscription, or use up a limit on their number.
+    Busy,
+    /// Another producer has exclusive access.
+    Fenced,
+    /// The namespace, topic or subscription does not exist.
+    NotFound,
+    /// The topic is terminated.
+    Terminated,
+    /// A backlog quota is exceeded. Findings have [`WaitReason::BacklogQuota`] instead.
+    Quota,
+    /// The broker's memory is full.
+    Memory,
+    /// The request is invalid, or a setting or a policy forbids it.
+    NotAllowed,
 }
 
 /// The ledgers of a topic that only wait for a first subscription or a reader.
@@ -98,6 +162,8 @@ pub struct ThrottledConnection {
 pub struct ThrottledConnectionPage {
     /// The throttled connections on this page.
     pub held: Vec<(ClientSessionRef, ThrottledConnection)>,
+    /// The sessions on this page of the role that the request names.
+    pub own: Vec<ClientSessionRef>,
     /// The index in the core's session table at which the next page begins; `None` on the last
     /// page.
     pub next: Option<usize>,
@@ -145,6 +211,8 @@ pub struct DiagnosisSubject {
     pub segment: Option<u64>,
     /// The session, and the client's address.
     pub connection: Option<(ClientSessionRef, String)>,
+    /// The extent of the subscription's backlog.
+    pub backlog: Option<BacklogExtent>,
 }
 
 /// Returns a producer's or consumer's name without the `-seg-ID` suffix that Pulsar's V5 client
@@ -347,12 +415,16 @@ pub enum WaitReason {
     /// Memory is full. Holds the bytes that the subscription uses to track its unacknowledged
     /// messages.
     SubscriptionMemory(u64),
-    /// There is nothing left to deliver. Holds the number of entries that were delivered but not
-    /// acknowledged.
-    AwaitingAcks(u64),
-    /// Key hashes have moved to a new consumer, but the named consumer still has unacknowledged
-    /// messages for them (PIP-379).
-    KeysDraining(String),
+    /// The consumer has long left a message unacknowledged.
+    AwaitingAcks {
+        /// The subscription's backlog.
+        entries: u64,
+        /// The consumer's unacknowledged messages.
+        messages: u64,
+    },
+    /// Key hashes have moved to a new consumer, but another consumer still has unacknowledged
+    /// messages for them (PIP-379). Holds its name, if that may be shown.
+    KeysDraining(Option<String>),
     /// Keys fall into hash ranges that no consumer has.
     KeysUnassigned,
     /// Delayed entries are waiting for their delivery time.
@@ -379,14 +451,16 @@ pub enum WaitReason {
         /// The entry's publish time, in milliseconds since the Unix epoch; 0 if unknown.
         published_ms: u64,
     },
-    /// A client was refused or closed a short while ago, and its role still lacks the permission.
-    Unauthorized {
-        /// The address of the most recently refused client.
-        peer: SocketAddr,
-        /// Number of times the role was refused this operation.
+    /// A client was refused or closed a short while ago, and has not been admitted since.
+    Refused {
+        /// What was refused.
+        request: RefusedRequest,
+        /// The kind of the cause.
+        kind: RefusalKind,
+        /// How often that has happened.
         times: u64,
-        /// The error text that the client received.
-        reason: String,
+        /// The error message that the client has received.
+        text: String,
     },
     /// An open transaction blocks delivery of all entries from the transaction's first entry
     /// onward.

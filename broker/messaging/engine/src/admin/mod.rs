@@ -178,6 +178,8 @@ pub enum AdminRequest {
     Held {
         /// The index in the core's session table at which the page begins.
         from: usize,
+        /// Also lists the sessions of this role.
+        role: Option<String>,
     },
     /// One page of the diagnosis of this core's topics. Answered by [`AdminResponse::Findings`], which names the next page.
     Diagnose {

@@ -18,6 +18,11 @@ pub struct ShardAndCoreId {
     pub shard: ShardId,
 }
 
+/// The host of `host:port`.
+pub(crate) fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
 impl ShardAndCoreId {
     /// Placeholder shard id for a client that is waiting for its shard to arrive at this broker.
     pub(crate) const WAITING: ShardId = ShardId::MAX;

@@ -37,6 +37,9 @@ pub(crate) const BATCH_IN_TRANSACTION: (ServerError, &str) = (
 /// may read it, so it is part of the protocol and must not be reworded.
 pub const PRODUCER_NAME_IN_USE: &str = "is already connected to topic";
 
+/// The part of a message which says that the cause of a [`TEMPORARY`] error is the memory limit.
+pub(crate) const MEMORY_LIMIT: &str = "(memoryLimit)";
+
 /// Returns whether a client reopens its producer after a SEND_ERROR, and resends from that message on.
 pub(crate) fn causes_resend(error: ServerError) -> bool {
     matches!(error, TEMPORARY | OF_REPLICATOR)

@@ -20,6 +20,11 @@ impl Principal {
             original: None,
         }
     }
+
+    /// The role of the client itself, also behind a proxy.
+    pub fn client(&self) -> &str {
+        self.original.as_deref().unwrap_or(&self.role)
+    }
 }
 
 /// The leaf of a client's certificate chain, in DER, which the TLS handshake has verified against the trusted CAs.

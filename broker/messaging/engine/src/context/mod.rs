@@ -12,6 +12,7 @@ pub(crate) mod output_pool;
 pub(crate) mod parts;
 pub(crate) mod places;
 pub(crate) mod publish_window;
+pub(crate) mod refusals;
 pub(crate) mod routing;
 pub(crate) mod runs;
 pub(crate) mod sealing;
@@ -39,7 +40,7 @@ use super::metadata::{MessageAndByteRate, PerCoreMetadataCache, may_be_partition
 use super::name::TopicName;
 use super::watch::{TopicListWatcherIndex, TopicOrNamespaceWatcherIndex};
 use crate::access::authentication::AuthRequest;
-use crate::access::authorization::refusals::AuthorizationFailureLog;
+use crate::access::refusals::RefusalLog;
 pub use crate::base::counters::EngineCounters;
 use crate::base::keys::{SessionKey, SlabKey};
 use crate::base::time::WallClockOffset;
@@ -193,8 +194,8 @@ pub struct EngineContext {
     pub account: Account,
     /// The engine's counters since startup, for metrics.
     pub counters: EngineCounters,
-    /// Recent authorization failures, kept for diagnosis.
-    pub(super) refusals: AuthorizationFailureLog,
+    /// The recent refusals of clients of this core's topics.
+    pub(super) refusals: RefusalLog,
     /// The remaining budget for expensive commands, such as SUBSCRIBE, in this event loop
     /// iteration.
     pub(super) turn_units: u32,
@@ -258,7 +259,7 @@ impl EngineContext {
             output: OutputPool::new(account.clone()),
             account,
             counters: EngineCounters::default(),
-            refusals: AuthorizationFailureLog::default(),
+            refusals: RefusalLog::default(),
             turn_units: 0,
             is_stopping: false,
             work: 0,

@@ -375,7 +375,7 @@ impl PerCoreShardRegistry {
             unclaimed: Vec::new(),
         };
         if from.is_none() {
-            diagnosis.unauthorized();
+            diagnosis.refused();
             let topic = query.filter.topic.as_ref();
             for (number, shard) in self.attached() {
                 if let Some(finding) = shard.damage_finding(topic) {

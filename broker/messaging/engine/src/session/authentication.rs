@@ -306,6 +306,7 @@ impl Session {
         error: ServerError,
         text: &str,
     ) {
+        super::refusals::of_connection(self, cx, (error, text));
         self.conn.send_error(cx, reply::NO_REQUEST, error, text);
         self.conn.close(cx);
     }

@@ -4,7 +4,6 @@ use vela_proto::{BaseCommand, ServerError, base_command::Type};
 
 use super::{Session, SessionConnection, layouts};
 use crate::access::authorization::{Operation, ProtectedResource};
-use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::layout::ordinary;
 use crate::message::ReplicatorDedupMode;
@@ -13,7 +12,7 @@ use crate::wire::reply;
 
 /// The resource that a command names.
 #[derive(Copy, Clone)]
-enum CommandTargetResource<'a> {
+pub(super) enum CommandTargetResource<'a> {
     Namespace(&'a str),
     Topic(&'a str),
     /// A topic and one of its subscriptions.
@@ -26,7 +25,7 @@ enum CommandTargetResource<'a> {
 /// The match lists every command type, so a new command does not compile until it is classified
 /// here.
 #[rustfmt::skip]
-fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandTargetResource<'_>, u64)> {
+pub(super) fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, CommandTargetResource<'_>, u64)> {
     use CommandTargetResource::{Namespace, Subscription, Topic};
     use Operation::{AddSchema, ListTopics, Lookup, Produce, ProduceAndSubscribe, ReadSchema, Replicate, UseSubscription};
     // Any client can use a replicator's name. It could then bypass a ban on new schemas, or claim a source position so
@@ -101,7 +100,6 @@ pub(super) fn authorize(
     cx: &mut EngineContext,
     kind: Type,
     command: &BaseCommand,
-    now: Now,
 ) -> bool {
     if cx.settings.authorizer.is_none() {
         return true;
@@ -116,12 +114,12 @@ pub(super) fn authorize(
     {
         return true;
     }
-    let mut check = |resource: ProtectedResource<'_>| {
-        check_and_record(session, cx, operation, resource, now)
+    let check = |resource: ProtectedResource<'_>| {
+        permits(session, cx, operation, resource)
             .map_err(|reason| (ServerError::AuthorizationError, reason))
     };
     // A topic name that cannot be parsed is refused here, so that no command passes unchecked.
-    let mut on_topic =
+    let on_topic =
         |topic, subscription| check(ProtectedResource::topic(&ordinary(topic)?, subscription));
     let checked = match named {
         CommandTargetResource::Namespace(namespace) => {
@@ -137,7 +135,6 @@ pub(super) fn authorize(
     };
     cx.counters.unauthorized +=
         u64::from(error == ServerError::AuthorizationError && !session.conn.is_repeating);
-    tracing::debug!(peer = %session.conn.peer.address, ?reason, "command refused");
     match &command.watch_scalable_topics {
         Some(renewed) if kind == Type::WatchScalableTopics && renewed.current_hash.is_some() => {
             super::scalable_lists::suspend(session, cx, renewed.clone());
@@ -163,18 +160,16 @@ pub(super) fn permits(
     authorizer.check(permissions, session.principal(), operation, resource)
 }
 
-/// Checks a permission like [`permits`], and records a denial for the `vela why` diagnosis command.
+/// Checks a permission like [`permits`], and reports a denial to the log and to `vela why`.
 pub(super) fn check_and_record(
     session: &Session,
     cx: &mut EngineContext,
     operation: Operation,
     resource: ProtectedResource<'_>,
-    now: Now,
 ) -> Result<(), String> {
-    let (role, peer) = (session.principal(), session.conn.peer.address);
-    permits(session, cx, operation, resource).inspect_err(|_| {
+    permits(session, cx, operation, resource).inspect_err(|text| {
         if !session.conn.is_repeating {
-            cx.refusals.record(role, peer, operation, resource, now);
+            super::refusals::denied(session, cx, (operation, resource), text);
         }
     })
 }

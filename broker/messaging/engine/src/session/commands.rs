@@ -8,7 +8,7 @@ use vela_proto::{self as proto, BaseCommand, base_command::Type};
 use super::memory::{self, ConnectionMemoryCharge};
 use super::{
     ConnectionStage, ProducerOrConsumerLifecycleStage, Session, authorization, layouts, lookup,
-    rechecks, scalable_lists, schemas, transactions, unsupported,
+    rechecks, refusals, scalable_lists, schemas, transactions, unsupported,
 };
 use crate::base::error_code;
 use crate::base::time::Now;
@@ -40,7 +40,8 @@ impl Session {
             };
         }
         let kept = rechecks::keep(self, cx, (kind, &command), &frame);
-        if authorization::authorize(self, cx, kind, &command, now) {
+        refusals::expect(self, kind, &command);
+        if authorization::authorize(self, cx, kind, &command) {
             self.request(cx, kind, command, frame, now);
         }
         // This frame was deferred and will be handled again, so drop the copy that was kept in case
@@ -112,7 +113,7 @@ impl Session {
                 schemas::get_or_create(self, cx, &command.get_or_create_schema?)
             }
             kind if transactions::handles(cx, kind) => {
-                transactions::command(self, cx, kind, command, now)?
+                transactions::command(self, cx, kind, command)?
             }
             _ => unsupported::refuse(conn, cx, kind, command),
         }

@@ -8,6 +8,7 @@ use vela_proto::{BaseCommand, ServerError};
 
 use super::peer::ConnectedClientInfo;
 use super::rechecks::{self, StaleMetadataRetries};
+use super::refusals::{self, UnansweredRequests};
 use crate::admin::replication;
 use crate::base::error_code;
 use crate::context::{ConnId, EngineContext};
@@ -53,6 +54,7 @@ pub(super) struct SessionConnection {
     /// LOOKUPs that wait on this core until their shard has an owner.
     pub(super) owner_lookups: u32,
     pub(super) rechecks: LazyBoxedCollection<StaleMetadataRetries>,
+    pub(super) unanswered: LazyBoxedCollection<UnansweredRequests>,
     /// Whether the current command is being handled a second time, with fresher metadata, after a
     /// rejection that has already been counted in metrics.
     pub(super) is_repeating: bool,
@@ -73,6 +75,7 @@ impl SessionConnection {
             long_ack: None,
             owner_lookups: 0,
             rechecks: LazyBoxedCollection::default(),
+            unanswered: LazyBoxedCollection::default(),
             is_repeating: false,
             out: OutboundFrameQueue::default(),
             dirty: false,
@@ -96,6 +99,9 @@ impl SessionConnection {
     pub(super) fn send(&mut self, cx: &mut EngineContext, command: &BaseCommand) {
         if !self.rechecks.is_empty() && rechecks::withholds(self, cx, command) {
             return;
+        }
+        if !self.unanswered.is_empty() {
+            refusals::observe(self, cx, command);
         }
         let adapted = error_code::for_client(self.peer.library, command);
         let command = adapted.as_ref().unwrap_or(command);

@@ -76,11 +76,7 @@ impl Drop for ConnectionMemoryCharge {
 /// other memory can still connect and free it.
 pub(super) fn owner(session: &Session, kind: Kind) -> Owner {
     let client = match session.principal() {
-        Some(principal) => principal
-            .original
-            .as_ref()
-            .unwrap_or(&principal.role)
-            .to_string(),
+        Some(principal) => principal.client().to_owned(),
         None => session.conn.peer.address.ip().to_string(),
     };
     Owner::role(&format!("{} of {client}", kind.name()))

@@ -27,6 +27,7 @@ pub(super) mod moves;
 mod outbound;
 mod peer;
 mod rechecks;
+mod refusals;
 mod revocation;
 pub(crate) mod scalable_lists;
 mod schemas;

@@ -107,7 +107,7 @@ impl StaleMetadataRetries {
 
 /// Returns the id of the producer, consumer, topic layout watch (V5 API) or topic list watcher that
 /// a command opens or closes.
-fn subject_of(kind: Type, command: &BaseCommand) -> Option<ClientChosenId> {
+pub(super) fn subject_of(kind: Type, command: &BaseCommand) -> Option<ClientChosenId> {
     Some(match kind {
         Type::Producer => ClientChosenId::Producer(command.producer.as_ref()?.producer_id),
         Type::CloseProducer => {
@@ -167,9 +167,25 @@ fn request_of(kind: Type, command: &BaseCommand) -> Option<(u64, Option<(u64, u6
     })
 }
 
+/// Returns the id that the response to a request carries.
+pub(super) fn id_of(kind: Type, number: u64) -> ClientChosenId {
+    match kind {
+        Type::ScalableTopicLookup => ClientChosenId::Layout(number),
+        Type::WatchScalableTopics => ClientChosenId::ScalableWatcher(number),
+        _ => ClientChosenId::Request(number),
+    }
+}
+
+/// Whether a request asks if something exists, so that `TopicNotFound` is a normal answer.
+pub(super) fn is_probe(kind: Type, command: &BaseCommand) -> bool {
+    let lookup = command.partition_metadata.as_ref();
+    kind == Type::GetSchema
+        || lookup.is_some_and(|it| it.metadata_auto_creation_enabled == Some(false))
+}
+
 /// Extracts the id, the error code and the error message from a response to a metadata-dependent
 /// request.
-fn response_of(command: &BaseCommand) -> Option<(ClientChosenId, Option<i32>, &str)> {
+pub(super) fn response_of(command: &BaseCommand) -> Option<(ClientChosenId, Option<i32>, &str)> {
     macro_rules! fields {
         ($body:ident) => {
             fields!($body, Request, request_id, error, message)
@@ -273,10 +289,7 @@ pub(super) fn keep(
         cancel(session, cx, subject);
     }
     let (number, transaction) = request_of(kind, command)?;
-    let id = match kind {
-        Type::ScalableTopicLookup | Type::WatchScalableTopics => subject?,
-        _ => ClientChosenId::Request(number),
-    };
+    let id = id_of(kind, number);
     // The responses to two requests with the same id cannot be told apart.
     if session.conn.rechecks.change(|it| it.remove(id)).is_some() {
         return None;
@@ -289,14 +302,12 @@ pub(super) fn keep(
             cx.account.charge(Kind::Watchers, owner, bytes),
         )
     };
-    let lookup = command.partition_metadata.as_ref();
     let request = RequestAwaitingMetadataSync {
         kind,
         number,
         subject,
         transaction,
-        is_probe: kind == Type::GetSchema
-            || lookup.is_some_and(|it| it.metadata_auto_creation_enabled == Some(false)),
+        is_probe: is_probe(kind, command),
         frame: cx.account.has_room(Kind::Watchers, owner, bytes).then(copy),
     };
     session.conn.rechecks.change(|it| {
@@ -306,9 +317,12 @@ pub(super) fn keep(
     Some(id)
 }
 
-/// Forgets a request that was kept in case stale metadata caused its rejection, when it gets no
-/// response through [`SessionConnection::send`].
+/// Forgets a request that was kept in case it is refused, when it gets no response through
+/// [`SessionConnection::send`].
 pub(super) fn forget(conn: &mut SessionConnection, id: ClientChosenId) {
+    if !conn.unanswered.is_empty() {
+        conn.unanswered.remove(&id);
+    }
     if !conn.rechecks.is_empty() {
         conn.rechecks.change(|it| it.remove(id));
     }
@@ -447,7 +461,7 @@ fn repeat(session: &mut Session, cx: &mut EngineContext, kind: Type, frame: Fram
         return session.conn.close(cx);
     };
     session.conn.is_repeating = true;
-    if authorization::authorize(session, cx, kind, &command, now) {
+    if authorization::authorize(session, cx, kind, &command) {
         session.request(cx, kind, command, frame, now);
     }
     session.conn.is_repeating = false;

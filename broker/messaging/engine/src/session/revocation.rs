@@ -110,7 +110,7 @@ pub(super) fn recheck(session: &mut Session, cx: &mut EngineContext, now: Now) -
         + watched(session).count()
         + session.layouts.watches.len();
     let request_id = None;
-    for revoked in revoked(session, cx, &session.producers, now) {
+    for revoked in revoked(session, cx, &session.producers) {
         let client = revoked.client;
         if revoked.unanswered.is_none() {
             cx.post_to_topic(revoked.route, TopicCommand::RevokeProducer { client });
@@ -123,7 +123,7 @@ pub(super) fn recheck(session: &mut Session, cx: &mut EngineContext, now: Now) -
         }
         report_revoked(session, cx, revoked);
     }
-    for revoked in revoked(session, cx, &session.consumers, now) {
+    for revoked in revoked(session, cx, &session.consumers) {
         let client = revoked.client;
         cx.post_to_topic(
             revoked.route,
@@ -165,7 +165,6 @@ fn revoked(
     session: &Session,
     cx: &mut EngineContext,
     clients: &ProducerOrConsumerMap,
-    now: Now,
 ) -> Vec<RevokedProducerOrConsumer> {
     let mut check = |id: u64, client: &ProducerOrConsumerSlot| {
         let authorized = client.authorized.as_ref()?;
@@ -176,7 +175,7 @@ fn revoked(
         };
         let resource =
             ProtectedResource::topic(&authorized.topic, authorized.subscription.as_deref());
-        let reason = check_and_record(session, cx, authorized.operation, resource, now).err()?;
+        let reason = check_and_record(session, cx, authorized.operation, resource).err()?;
         Some(RevokedProducerOrConsumer {
             reason,
             client: session.client_ref(client, id),

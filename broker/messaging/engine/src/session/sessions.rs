@@ -279,16 +279,25 @@ impl PerCoreSessions {
         })
     }
 
-    /// Returns one page of throttled connections, starting at session slot `from`.
+    /// Returns one page of throttled connections, starting at session slot `from`, and the
+    /// page's sessions of `role`.
     pub(crate) fn throttled_connections(
         &mut self,
         cx: &EngineContext,
         from: usize,
+        role: Option<&str>,
         now: Now,
     ) -> ThrottledConnectionPage {
         let next = Some(from + SLOTS_PER_PAGE).filter(|next| *next < self.sessions.slots());
+        let mut own = Vec::new();
         let held = (from..from + SLOTS_PER_PAGE).filter_map(|slot| {
             let session = self.sessions.find_mut(SessionKey::new(slot as u32))?;
+            if session
+                .principal()
+                .is_some_and(|it| Some(it.client()) == role)
+            {
+                own.push(session.conn.me);
+            }
             let waits = session.holds.waits(cx, session.conn.out.len(), now);
             let waits = Some(waits).filter(|waits| !waits.is_empty())?;
             let connection = ThrottledConnection {
@@ -299,7 +308,7 @@ impl PerCoreSessions {
             Some((session.conn.me, connection))
         });
         let held = held.collect();
-        ThrottledConnectionPage { held, next }
+        ThrottledConnectionPage { held, own, next }
     }
 
     /// Returns the client address and version of sessions that this core has accepted; `None` for a

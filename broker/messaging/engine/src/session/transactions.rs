@@ -14,7 +14,6 @@ use crate::admin::transactions::{
 };
 use crate::admin::{AdminResponse, InternalAdminCaller};
 use crate::base::error_code;
-use crate::base::time::Now;
 use crate::context::EngineContext;
 use crate::layout::ordinary;
 use crate::message::{AckedId, SendTransactionInfo, StaticServerError, TransactionalAck};
@@ -163,7 +162,6 @@ pub(super) fn command(
     cx: &mut EngineContext,
     kind: Type,
     command: BaseCommand,
-    now: Now,
 ) -> Option<()> {
     let asked = |request_id, bits| TxnCommandIds {
         kind,
@@ -197,14 +195,14 @@ pub(super) fn command(
             let bits = (add.txnid_most_bits(), add.txnid_least_bits());
             let asked = asked(add.request_id, bits);
             let named = add.partitions.iter().map(|topic| (&**topic, None));
-            (asked, adding(session, cx, asked, named, now))
+            (asked, adding(session, cx, asked, named))
         }
         Type::AddSubscriptionToTxn => {
             let add = command.add_subscription_to_txn?;
             let bits = (add.txnid_most_bits(), add.txnid_least_bits());
             let (asked, named) = (asked(add.request_id, bits), add.subscription.iter());
             let named = named.map(|it| (&*it.topic, Some(&*it.subscription)));
-            (asked, adding(session, cx, asked, named, now))
+            (asked, adding(session, cx, asked, named))
         }
         _ => {
             let end = command.end_txn?;
@@ -314,7 +312,6 @@ fn adding<'a>(
     cx: &mut EngineContext,
     asked: TxnCommandIds,
     named: impl Iterator<Item = (&'a str, Option<&'a str>)>,
-    now: Now,
 ) -> Result<(TransactionRequest, Vec<TopicName>), ClientRequestRejection> {
     let (txn, mut names, mut topics) = (transaction(asked)?, BTreeSet::new(), Vec::new());
     for (topic, subscription) in named {
@@ -325,7 +322,6 @@ fn adding<'a>(
             cx,
             operation,
             ProtectedResource::topic(&topic, subscription),
-            now,
         );
         checked.map_err(|text| (ServerError::AuthorizationError, text))?;
         if names.insert(topic.to_string()) {

@@ -8,6 +8,7 @@ use super::definitions::{TopicCreationBlockReason, being_created};
 use super::loading::{self, TopicLoadWaiter};
 use super::{Shard, ShardContext, unloading};
 use crate::admin::{ShardTopicList, TopicNameRange};
+use crate::base::client::host;
 use crate::base::cost;
 use crate::base::error_code;
 use crate::base::keys::TopicKey;
@@ -20,7 +21,7 @@ use crate::name::{TopicDomain, TopicName};
 use crate::schema::registry::{post_request, refuse_request};
 use crate::schema::request::{SchemaCheckResult, SchemaRequest};
 use crate::topic::clients::{
-    TopicAttachError, TopicAttachRequest, TopicAttachWaitReason, host, moving_error,
+    TopicAttachError, TopicAttachRequest, TopicAttachWaitReason, moving_error,
 };
 use crate::topic::lifetime::{inactive, readers};
 use crate::topic::new_dispatcher;

@@ -91,9 +91,9 @@ impl Subscription {
                 ..AckResult::default()
             };
         }
+        self.watch_holdings(log.state, now);
         let before = self.mark_delete(log.state);
-        let mut done = AckResult::default();
-        let mut unmapped = None;
+        let (mut done, mut unmapped) = (AckResult::default(), None);
         if self.selection.is_some() {
             unmapped = FilteredBatchAckMapper::new(self, cx, log, consumer).plain(ids);
             done.unblocks = self.memory.holds_due();

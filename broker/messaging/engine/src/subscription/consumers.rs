@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
 use super::cumulative::CumulativeAcks;
+use super::holding::HoldingSample;
 use super::permits::{ConsumerPermitBalance, Permits};
 use crate::base::keys::{ConsumerKey, FilterKey, KeyedSlab, OutletKey};
 use crate::base::meter::{EntryRateMeter, EventRateMeter, FirstAndLastEventTimes};
@@ -85,6 +86,8 @@ pub(crate) struct Consumer {
     delivered: u64,
     pub(crate) sent: EventRateMeter,
     pub(crate) sent_bytes: EntryRateMeter,
+    pub(super) sent_entries: u64,
+    pub(super) holding: HoldingSample,
     /// The number of chunks of chunked messages sent to the consumer.
     pub(crate) sent_chunks: EventRateMeter,
     pub(crate) redelivered: EventRateMeter,
@@ -136,6 +139,8 @@ impl Consumer {
             delivered: 0,
             sent: EventRateMeter::default(),
             sent_bytes: EntryRateMeter::default(),
+            sent_entries: 0,
+            holding: HoldingSample::default(),
             sent_chunks: EventRateMeter::default(),
             redelivered: EventRateMeter::default(),
             acked: EventRateMeter::default(),
@@ -207,6 +212,7 @@ impl Consumer {
             }
         }
         self.delivered += messages;
+        self.sent_entries += deliveries.len() as u64;
         self.sent.add(messages, now.ms);
         self.sent_bytes.add(deliveries.len() as u64, bytes, now.ms);
         if redelivered > 0 {

@@ -1,8 +1,8 @@
 //! Diagnoses why a subscription or a consumer receives no messages, by inspecting the dispatch
 //! conditions without changing any state.
 //!
-//! Dispatch records nothing for this purpose. It is a delivery that exhausts permits or reaches a
-//! limit, so the time of the last delivery is used as the start of the wait.
+//! It is a delivery that exhausts permits or reaches a limit, so such a wait starts at the last
+//! delivery. A wait that other messages can overtake starts with its oldest message.
 
 use std::cmp::Reverse;
 
@@ -24,6 +24,9 @@ use vela_log::{Position, TopicState};
 /// How long a dropped message of a non-persistent topic counts as deliverable, in milliseconds.
 const DROPPED_MS: u64 = 1000;
 
+/// How long a consumer may acknowledge nothing at all before it counts as stopped, in milliseconds.
+const SILENT_MS: u64 = 60_000;
+
 /// The redelivery count from which an entry is reported as a poison message.
 const POISON_REDELIVERIES: u32 = 10;
 /// How many of the oldest redelivered entries are checked for a poison message.
@@ -44,17 +47,6 @@ pub(crate) struct BacklogSummary {
     unreadable: Option<Position>,
     /// Whether dispatch is paused because the broker is short of memory.
     paused: bool,
-}
-
-impl BacklogSummary {
-    /// Returns whether a consumer has not acknowledged anything for a long time although it was
-    /// sent messages since.
-    pub(crate) fn misses_acks_of(&self, consumer: &Consumer, now: Now) -> bool {
-        let acked = consumer.acked.last_wall_ms(now).max(consumer.connected_ms);
-        self.entries > 0
-            && consumer.sent.last_wall_ms(now) > acked
-            && acked + STOPPED_MS <= now.wall_ms
-    }
 }
 
 fn last_delivery_ms(consumer: &Consumer, now: Now) -> u64 {
@@ -107,7 +99,7 @@ impl Subscription {
     pub(crate) fn wait(
         &self,
         cx: &EngineContext,
-        core: &PerCoreUnackedCounter,
+        (core, state): (&PerCoreUnackedCounter, &TopicState),
         backlog: BacklogSummary,
         now: Now,
     ) -> Option<WaitDiagnosis> {
@@ -151,13 +143,25 @@ impl Subscription {
             .keys()
             .filter(|_| !super::recall::is_in_progress(self));
         if let Some(holder) = keys.and_then(|keys| keys.blocker()) {
-            let cause = match holder {
-                Some(holder) => WaitReason::KeysDraining(self.consumers[holder].name.clone()),
-                None => WaitReason::KeysUnassigned,
+            // Other keys keep flowing, and the keys moved when a consumer last joined.
+            let joined = self.consumers.iter().map(|(_, it)| it.connected_ms).max();
+            let (cause, oldest) = match holder {
+                Some(holder) => (
+                    WaitReason::KeysDraining(Some(self.consumers[holder].name.clone())),
+                    self.oldest_held(state, holder, now).map(|(_, ms)| ms),
+                ),
+                None => (
+                    WaitReason::KeysUnassigned,
+                    Some(self.advanced.last_wall_ms(now)),
+                ),
             };
-            return Some(WaitDiagnosis::since(cause, since, now));
+            return Some(WaitDiagnosis::since(
+                cause,
+                oldest.max(joined).unwrap_or(since),
+                now,
+            ));
         }
-        (!backlog.deliverable).then(|| self.idle_wait(backlog, since, now))?
+        (!backlog.deliverable).then(|| self.idle_wait(backlog))?
     }
 
     /// For a topic that is waiting for a storage read: reports the read if it alone has delayed
@@ -176,7 +180,7 @@ impl Subscription {
     }
 
     /// Returns the reason why a non-empty backlog has nothing to deliver.
-    fn idle_wait(&self, backlog: BacklogSummary, since: u64, now: Now) -> Option<WaitDiagnosis> {
+    fn idle_wait(&self, backlog: BacklogSummary) -> Option<WaitDiagnosis> {
         if backlog.unselected > 0 {
             return Some(WaitDiagnosis::new(
                 WaitReason::Job(WorkQueueProblemKind::Unselected(backlog.unselected)),
@@ -184,23 +188,29 @@ impl Subscription {
                 0,
             ));
         }
-        if let Some(until_ms) = self
-            .entries
-            .delayed
-            .next_time()
-            .filter(|_| backlog.delayed > 0)
-        {
-            let entries = backlog.delayed;
-            return Some(WaitDiagnosis::new(
-                WaitReason::Delayed { entries, until_ms },
-                WaitSeverity::Waiting,
-                0,
-            ));
-        }
-        // Messages that were delivered a moment ago are simply being processed.
-        let wait = WaitDiagnosis::since(WaitReason::AwaitingAcks(backlog.entries), since, now);
-        (wait.severity == WaitSeverity::Stopped)
-            .then(|| WaitDiagnosis::new(wait.cause, WaitSeverity::Waiting, since))
+        let (until_ms, entries) = (self.entries.delayed.next_time()?, backlog.delayed);
+        let cause = WaitReason::Delayed { entries, until_ms };
+        (entries > 0).then(|| WaitDiagnosis::new(cause, WaitSeverity::Waiting, 0))
+    }
+
+    /// Reports a consumer whose oldest unacknowledged message has waited for too long to be simply
+    /// in progress.
+    pub(crate) fn missing_acks(
+        &self,
+        state: &TopicState,
+        key: ConsumerKey,
+        backlog: BacklogSummary,
+        now: Now,
+    ) -> Option<WaitDiagnosis> {
+        let (_, since) = self.oldest_held(state, key, now)?;
+        let quiet_since = since.max(self.consumers[key].acked.last_wall_ms(now));
+        let severity = match quiet_since + SILENT_MS <= now.wall_ms {
+            true => WaitSeverity::Stopped,
+            false => WaitSeverity::Waiting,
+        };
+        let (entries, messages) = (backlog.entries, self.unacked_of(state, key));
+        let cause = WaitReason::AwaitingAcks { entries, messages };
+        (since + STOPPED_MS <= now.wall_ms).then(|| WaitDiagnosis::new(cause, severity, since))
     }
 
     /// Returns the reason why a replicator's subscription is not making progress, if any.

@@ -234,6 +234,7 @@ impl DispatchContext<'_, '_> {
             cx.work += delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
         }
         cx.work += VISIT_WORK;
+        self.sub.watch_holdings(self.log.state, now);
         let resumed = self.sub.entries.is_within_chunks();
         let paused = resumed.then(|| self.resume_chunks(cx, now).break_value());
         let sub = &mut *self.sub;

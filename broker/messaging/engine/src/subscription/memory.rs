@@ -261,6 +261,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         dropped: _,
         flowed: _,
         advanced: _,
+        next_look_ms: _,
         expired: _,
         oldest: _,
         orphaned_until: _,

@@ -12,6 +12,7 @@ mod diagnosis;
 pub(crate) mod dispatch;
 pub(crate) mod dispatcher;
 pub(crate) mod entries;
+mod holding;
 pub(crate) mod joining;
 pub(crate) mod key_shared;
 mod leftovers;
@@ -31,6 +32,7 @@ pub(crate) mod throttle;
 pub(crate) mod unacked;
 pub(crate) mod waiting;
 
+pub(crate) use self::diagnosis::BacklogSummary;
 pub(crate) use self::dispatch::{ENTRY_COST, prepare};
 
 use self::compacted::CompactedReadState;
@@ -124,6 +126,8 @@ pub(crate) struct Subscription {
     pub(crate) flowed: FirstAndLastEventTimes,
     /// The times at which the mark-delete position advanced.
     pub(crate) advanced: FirstAndLastEventTimes,
+    /// When the consumers' oldest unacknowledged entries are next looked at, in monotonic milliseconds.
+    next_look_ms: u64,
     /// Entries that were acknowledged because of their age.
     pub(crate) expired: EventRateMeter,
     /// The first entry of the backlog at the last metrics scrape, and its publish time.
@@ -195,6 +199,7 @@ impl Subscription {
             dropped: EventRateMeter::default(),
             flowed: FirstAndLastEventTimes::default(),
             advanced: FirstAndLastEventTimes::default(),
+            next_look_ms: 0,
             expired: EventRateMeter::default(),
             oldest: (Position::EARLIEST, 0),
             orphaned_until: None,
@@ -278,6 +283,7 @@ impl Subscription {
             dropped: _,
             flowed: _,
             advanced: _,
+            next_look_ms: _,
             expired: _,
             oldest: _,
             // Dispatch state is rebuilt when the next consumer connects.

@@ -496,8 +496,3 @@ pub(crate) fn moving_error(topic: &TopicName) -> TopicAttachError {
     let text = format!("Topic {topic} is moving; try again");
     (error_code::TEMPORARY, text)
 }
-
-/// The host of `host:port`.
-pub(crate) fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
-}

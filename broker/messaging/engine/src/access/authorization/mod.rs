@@ -3,7 +3,6 @@
 
 mod operation;
 pub mod permissions;
-pub(crate) mod refusals;
 pub(crate) mod shares;
 
 use std::collections::BTreeSet;

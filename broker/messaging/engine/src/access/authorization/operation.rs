@@ -83,6 +83,8 @@ operations! {
     SubmitTopicPermissions  Login             401 "submit permissions of several topics";
     // The topics are in the URL's query, so the session checks `UseSubscription` for each.
     OpenMultiTopicSocket    Login             401 "open a WebSocket on several topics";
+    // The diagnosis is restricted to the clients of the caller's role.
+    DiagnoseOwnClients      Login             401 "diagnose its own clients";
     // The functions worker checks the permissions itself.
     CallFunctionsWorker     Login             401 "call the functions worker";
 

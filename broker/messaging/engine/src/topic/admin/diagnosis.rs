@@ -4,22 +4,24 @@ use std::ops::Bound;
 
 use vela_config::QuotaPolicy;
 use vela_limiter::TokenBucket;
+use vela_log::Position;
 use vela_log::idle::IdleTopic;
 
-use crate::access::authorization::Operation;
 use crate::admin::BacklogQuotaKind;
 use crate::admin::diagnosis::{
-    DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitConfigLevel, LimitUnit, LimitUsage,
-    ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason, UnclaimedLedgers, WaitDiagnosis,
-    WaitReason, WaitSeverity, WorkQueueProblemKind, without_segment,
+    BacklogExtent, DiagnosisFinding, DiagnosisQuery, DiagnosisSubject, LimitConfigLevel, LimitUnit,
+    LimitUsage, RefusalKind, ReplicatorWaitReason, STOPPED_MS, ScalableTopicWaitReason,
+    UnclaimedLedgers, WaitDiagnosis, WaitReason, WaitSeverity, WorkQueueProblemKind,
+    without_segment,
 };
+use crate::base::keys::ConsumerKey;
 use crate::base::time::Now;
 use crate::commit::CommitLog;
 use crate::context::EngineContext;
 use crate::limits::{PerCoreLimiters, nanos};
 use crate::message::ProducerOrConsumerRef;
 use crate::name::TopicName;
-use crate::subscription::Subscription;
+use crate::subscription::{BacklogSummary, Subscription};
 use crate::topic::lifetime::quota;
 use crate::topic::produce::Producer;
 use crate::topic::replication::target;
@@ -62,7 +64,7 @@ fn subject(topic: &Topic) -> DiagnosisSubject {
 
 /// Returns a finding if an exceeded backlog quota rejects producers. A quota with the eviction
 /// policy blocks no client.
-fn quota_wait(topic: &Topic, now: Now) -> Option<WaitDiagnosis> {
+pub(super) fn quota_wait(topic: &Topic, now: Now) -> Option<WaitDiagnosis> {
     let quota = quota::stats(topic, now)
         .exceeded
         .filter(|quota| quota.policy != QuotaPolicy::Evict)?;
@@ -104,7 +106,55 @@ fn for_consumer(hold: &WaitDiagnosis) -> WaitDiagnosis {
     wait
 }
 
+fn extent(topic: &Topic, sub: &Subscription) -> BacklogExtent {
+    let passed = sub.mark_delete(&topic.state);
+    BacklogExtent {
+        span: topic
+            .state
+            .ledgers
+            .entries_between(passed, Position::LATEST),
+        oldest_ms: sub.oldest.1,
+        entries_in: topic.counters.entries_added,
+        messages_in: topic.counters.inbound.messages.total(),
+    }
+}
+
+/// Removes the names of other clients and roles.
+fn redact(cause: &mut WaitReason, role: &str) {
+    match cause {
+        WaitReason::ExclusiveAccess(other) | WaitReason::KeysDraining(other) => *other = None,
+        WaitReason::OpenTransaction(it) | WaitReason::TransactionAcks(it) if it.role != role => {
+            it.role.clear()
+        }
+        _ => {}
+    }
+}
+
+fn is_old(wait: &WaitDiagnosis, now: Now) -> bool {
+    wait.since_ms + STOPPED_MS <= now.wall_ms
+}
+
+fn is_held(waits: &[WaitDiagnosis]) -> bool {
+    waits.iter().any(|it| it.severity < WaitSeverity::Waiting)
+}
+
 impl<'a> DiagnosisFindingCollector<'a> {
+    /// Whether the asker may see a client.
+    fn shows(&self, client: ProducerOrConsumerRef) -> bool {
+        (self.query.own.as_ref()).is_none_or(|own| own.sessions.contains(&client.session))
+    }
+
+    fn shows_subscription(&self, sub: &Subscription) -> bool {
+        self.query.own.is_none() || sub.consumers.iter().any(|(_, it)| self.shows(it.client))
+    }
+
+    fn shows_topic(&self, topic: &Topic) -> bool {
+        self.query.own.is_none()
+            || topic.producers.values().any(|it| self.shows(it.client))
+            || topic.access.queue.iter().any(|(it, _)| self.shows(*it))
+            || (topic.sub_names.values()).any(|it| self.shows_subscription(&topic.subs[*it]))
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.examined >= PAGE_ITEMS
     }
@@ -125,6 +175,13 @@ impl<'a> DiagnosisFindingCollector<'a> {
         if !filter.topic.as_ref().is_none_or(is_named) {
             return None;
         }
+        if from.is_none() {
+            self.refused_for_quota(topic);
+        }
+        if !self.shows_topic(topic) {
+            self.examined += topic.producers.len() + topic.sub_names.len();
+            return None;
+        }
         if from.is_none() && filter.subscription.is_none() && filter.consumer.is_none() {
             self.publishing(topic, commits);
         }
@@ -134,9 +191,8 @@ impl<'a> DiagnosisFindingCollector<'a> {
         if from.is_none() && !filter.is_below_topic() {
             // Most transactions end within moments, so young ones are reported only if the query
             // has a filter.
-            let is_old = |wait: &WaitDiagnosis| wait.since_ms + STOPPED_MS <= self.now.wall_ms;
             let held = report::topic_wait(topic, self.now);
-            let held = held.filter(|wait| !filter.is_empty() || is_old(wait));
+            let held = held.filter(|wait| !filter.is_empty() || is_old(wait, self.now));
             let expired = topic
                 .counters
                 .expired_early_ms
@@ -161,8 +217,8 @@ impl<'a> DiagnosisFindingCollector<'a> {
                 return Some(name.clone());
             }
             self.examined += 1;
-            if selects(&filter.subscription, name) {
-                let sub = &topic.subs[*key];
+            let sub = &topic.subs[*key];
+            if selects(&filter.subscription, name) && self.shows_subscription(sub) {
                 match sub.replicates_to() {
                     Some(cluster) => self.replicator(topic, sub, cluster),
                     None => self.subscription(topic, sub, commits),
@@ -186,6 +242,7 @@ impl<'a> DiagnosisFindingCollector<'a> {
             .as_ref()
             .map_or(!filter.is_empty(), |it| !is_named(it))
             || filter.consumer.is_some()
+            || self.query.own.is_some()
         {
             return;
         }
@@ -211,49 +268,6 @@ impl<'a> DiagnosisFindingCollector<'a> {
         );
     }
 
-    /// Adds findings for this core's clients that were recently denied authorization and would be
-    /// denied again. Their topics may be on any core.
-    pub(crate) fn unauthorized(&mut self) {
-        let (cx, filter) = (self.cx, &self.query.filter);
-        let Some(authorizer) = &cx.settings.authorizer else {
-            return;
-        };
-        for each in cx.refusals.recent(self.now) {
-            // A client looks up the partitioned topic before it uses a partition.
-            let on_topic = filter.topic.as_ref().is_none_or(|wanted| {
-                [each.topic.as_str(), each.topic.base()].contains(&wanted.as_str())
-                    || each.topic.as_str() == wanted.base()
-            });
-            let selected = match &each.subscription {
-                Some(name) => filter.producer.is_none() && selects(&filter.subscription, name),
-                None if matches!(each.operation, Operation::Produce | Operation::Replicate) => {
-                    filter.subscription.is_none() && filter.consumer.is_none()
-                }
-                None => true,
-            };
-            let (permissions, principal) = (&cx.metadata.permissions, Some(&each.principal));
-            if on_topic
-                && selected
-                && let Err(reason) =
-                    authorizer.check(permissions, principal, each.operation, each.resource())
-            {
-                let (peer, times) = (each.peer, each.times);
-                let cause = WaitReason::Unauthorized {
-                    peer,
-                    times,
-                    reason,
-                };
-                let subject = DiagnosisSubject {
-                    topic: Some(each.topic.clone()),
-                    subscription: each.subscription.as_deref().map(str::to_owned),
-                    ..DiagnosisSubject::default()
-                };
-                let wait = WaitDiagnosis::new(cause, WaitSeverity::Stopped, each.since_ms);
-                self.add(subject, wait);
-            }
-        }
-    }
-
     /// Adds a finding about a damaged shard, unless it names a topic that has no data on that
     /// shard.
     pub(crate) fn damage(
@@ -268,13 +282,25 @@ impl<'a> DiagnosisFindingCollector<'a> {
             }
             _ => is_here(topic),
         };
-        if subject.topic.as_ref().is_none_or(has_part) {
+        if self.query.own.is_none() && subject.topic.as_ref().is_none_or(has_part) {
             self.add(subject, wait);
         }
     }
 
-    pub(super) fn add(&mut self, mut subject: DiagnosisSubject, wait: WaitDiagnosis) {
-        if let Some(topic) = &subject.topic {
+    pub(super) fn add(&mut self, mut subject: DiagnosisSubject, mut wait: WaitDiagnosis) {
+        if let Some(own) = &self.query.own {
+            redact(&mut wait.cause, &own.role);
+        }
+        // A role without permission must not learn what kind of topic has that name.
+        let is_secret = self.query.own.is_some()
+            && matches!(
+                wait.cause,
+                WaitReason::Refused {
+                    kind: RefusalKind::Unauthorized,
+                    ..
+                }
+            );
+        if let Some(topic) = subject.topic.as_ref().filter(|_| !is_secret) {
             subject.is_scalable = self.cx.metadata.is_scalable(topic);
             subject.segment = self.cx.metadata.segment_id(topic);
         }
@@ -350,7 +376,7 @@ impl<'a> DiagnosisFindingCollector<'a> {
             ..subject(topic)
         };
         for each in topic.producers.values() {
-            if selects_client(&filter.producer, &each.name, segment) {
+            if selects_client(&filter.producer, &each.name, segment) && self.shows(each.client) {
                 let mut waits = match &refusal {
                     Some(refusal) => vec![refusal.clone()],
                     None => self.producer_waits(topic, commits, each),
@@ -367,7 +393,7 @@ impl<'a> DiagnosisFindingCollector<'a> {
         }
         for (client, open) in &topic.access.queue {
             let name = open.name.as_deref().unwrap_or_default();
-            if selects_client(&filter.producer, name, segment) {
+            if selects_client(&filter.producer, name, segment) && self.shows(*client) {
                 let holder = topic.producers.values().next();
                 let cause = WaitReason::ExclusiveAccess(holder.map(|each| each.name.clone()));
                 let wait = WaitDiagnosis::new(cause, WaitSeverity::Waiting, open.asked_ms);
@@ -475,16 +501,39 @@ impl<'a> DiagnosisFindingCollector<'a> {
         );
     }
 
+    /// Returns the reasons that concern only one consumer, and whether it is more than waiting for
+    /// its turn or for messages.
+    fn consumer_waits(
+        &self,
+        topic: &Topic,
+        (sub, key): (&Subscription, ConsumerKey),
+        backlog: BacklogSummary,
+    ) -> (Vec<WaitDiagnosis>, bool) {
+        let wait = sub.consumer_wait(self.cx, key, backlog, self.now);
+        // Without pending acks, a message that a transaction has acknowledged looks unacknowledged.
+        let is_explained = (wait.as_ref()).is_some_and(|it| it.severity == WaitSeverity::Stopped)
+            || !sub.dispatcher.tracks_pending() && report::ack_wait(topic, sub, self.now).is_some();
+        let acks = sub.missing_acks(&topic.state, key, backlog, self.now);
+        let acks = acks.filter(|_| !is_explained);
+        let is_behind = acks.is_some() || is_held(wait.as_slice());
+        let mut waits = Vec::from_iter(wait.into_iter().chain(acks));
+        if is_behind {
+            // The consumer's missing FLOWs and ACKs may be stuck in a connection that the broker has
+            // stopped reading.
+            let holds = self.holds(sub.consumers[key].client);
+            waits.extend(holds.iter().map(for_consumer));
+        }
+        (waits, is_behind)
+    }
+
     /// Examines a subscription and its consumers.
     fn subscription(&mut self, topic: &Topic, sub: &Subscription, commits: &CommitLog) {
         let (filter, now) = (&self.query.filter, self.now);
         self.examined += sub.consumers.len();
         let backlog = sub.survey(&topic.state, topic.last_readable(), now);
-        let common = sub.wait(self.cx, &self.limits.unacked, backlog, now);
-        let common = common.map(|wait| match wait.cause {
-            WaitReason::AwaitingAcks(_) => report::ack_wait(topic, sub, now).unwrap_or(wait),
-            _ => wait,
-        });
+        let common = sub.wait(self.cx, (&self.limits.unacked, &topic.state), backlog, now);
+        let common =
+            common.or_else(|| report::ack_wait(topic, sub, now).filter(|it| is_old(it, now)));
         let is_reading = commits.readers.contains(&topic.key);
         let common = common.or_else(|| sub.read_wait(backlog, now).filter(|_| is_reading));
         // An open transaction that blocks consumers is reported for the topic, unless the filter
@@ -494,25 +543,18 @@ impl<'a> DiagnosisFindingCollector<'a> {
         let open = open.filter(|_| filter.is_below_topic());
         let named = || DiagnosisSubject {
             subscription: Some(sub.name.clone()),
+            backlog: Some(extent(topic, sub)),
             ..subject(topic)
         };
         let (mut consumer_held, segment) = (false, self.cx.metadata.segment_id(&topic.name));
         for (key, consumer) in sub.consumers.iter() {
-            if !selects_client(&filter.consumer, &consumer.name, segment) {
+            if !selects_client(&filter.consumer, &consumer.name, segment)
+                || !self.shows(consumer.client)
+            {
                 continue;
             }
-            let mut waits = Vec::from_iter(sub.consumer_wait(self.cx, key, backlog, now));
-            let is_held = |waits: &[WaitDiagnosis]| {
-                waits
-                    .iter()
-                    .any(|wait| wait.severity < WaitSeverity::Waiting)
-            };
-            if is_held(&waits) || backlog.misses_acks_of(consumer, now) {
-                // The consumer's missing FLOWs and ACKs may be stuck in a connection that the
-                // broker has stopped reading.
-                waits.extend(self.holds(consumer.client).iter().map(for_consumer));
-            }
-            if is_held(&waits) {
+            let (mut waits, is_behind) = self.consumer_waits(topic, (sub, key), backlog);
+            if is_behind {
                 consumer_held = true;
             } else if filter.is_empty() {
                 continue;

@@ -266,7 +266,7 @@ fn of_subscription(
     let mut consumers = Vec::new();
     let keys: Vec<_> = sub.consumers.iter().map(|(key, _)| key).collect();
     for key in keys {
-        let unacked = sub.entries.held().unacked_of(key);
+        let unacked = sub.unacked_of(state, key);
         let consumer = &mut sub.consumers[key];
         let each = of_consumer(consumer, unacked, now);
         metrics.add(&each);
@@ -278,7 +278,7 @@ fn of_subscription(
             });
         }
     }
-    metrics.unacked = sub.entries.held().unacked();
+    metrics.unacked = sub.unacked(state);
     metrics.blocked = sub.blocked.into();
     metrics.throttle = sub
         .throttle

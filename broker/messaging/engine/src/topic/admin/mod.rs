@@ -5,6 +5,7 @@ mod keepers;
 pub(crate) mod metrics;
 pub(super) mod preconditions;
 pub(crate) mod properties;
+mod refused;
 pub(super) mod stats;
 pub(super) mod subscriptions;
 

@@ -78,7 +78,7 @@ pub(super) fn of_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> TopicSta
             properties: sub.properties(&topic.state),
             ..SubscriptionStats::default()
         };
-        of_subscription(sub, &mut stats, persistent, now);
+        of_subscription(sub, &topic.state, &mut stats, persistent, now);
         drop_rate += stats.drop_rate;
         subscriptions.insert(sub.name.clone(), stats);
     }
@@ -131,7 +131,13 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
         let mark_delete = sub.mark_delete(&topic.state);
         let at = sub.read_position().max(mark_delete);
         let after = Position::new(at.ledger, at.entry.saturating_add(1));
+        let partials = acks.partials().scan(0, |words, (at, bits)| {
+            *words += 5 + bits.len();
+            (*words <= CursorStats::PARTIAL_WORDS_MAX).then(|| (at, bits.to_vec()))
+        });
         let stats = CursorStats {
+            partials: partials.collect(),
+            partials_total: acks.partials().len() as u64,
             mark_delete,
             read: ledgers.next(at).unwrap_or(after),
             active: !sub.consumers.is_empty(),
@@ -177,6 +183,7 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
 /// are shown only for persistent topics.
 fn of_subscription(
     sub: &mut Subscription,
+    state: &vela_log::TopicState,
     stats: &mut SubscriptionStats,
     persistent: bool,
     now: Now,
@@ -202,7 +209,7 @@ fn of_subscription(
     (stats.messages_out, stats.bytes_out) = sub.delivered();
     let consumers: Vec<_> = sub.consumers.iter().map(|(index, _)| index).collect();
     for index in consumers {
-        let unacked = sub.entries.held().unacked_of(index);
+        let unacked = sub.unacked_of(state, index);
         let active = sub.dispatcher.is_active(index);
         let consumer = &mut sub.consumers[index];
         let mut each = of_consumer(consumer, unacked, now);
@@ -230,7 +237,7 @@ fn of_subscription(
         }
         stats.consumers.push(each);
     }
-    stats.unacked = sub.entries.held().unacked();
+    stats.unacked = sub.unacked(state);
     stats.blocked = sub.blocked;
     stats.throttle = sub.throttle_stats();
 }

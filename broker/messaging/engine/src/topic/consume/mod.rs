@@ -205,6 +205,8 @@ impl Topic {
         failover::elect(self, cx, key, Some(client));
         terminate::consumer_joined(self, key);
         replicated_subscriptions::consumer_joined(self, cx, key, open.replicate);
+        let who = (Some(&*open.subscription), &*open.name);
+        cx.engine.refusals.admitted(&self.name, who, &open.address);
         let request_id = open.request_id;
         if rolls_back {
             let since = cx

@@ -2,10 +2,11 @@
 
 use vela_proto::ServerError;
 
-use super::super::clients::{TopicAttachError, host};
+use super::super::clients::TopicAttachError;
 use super::super::footprint::MemoryUsageByKind;
 use super::super::{Topic, TopicContext, segment};
 use super::is_reached;
+use crate::base::client::host;
 use crate::base::cost;
 use crate::base::error_code;
 use crate::message::{OpenConsumer, SubType};

@@ -20,7 +20,7 @@ pub(crate) fn answer(
     let (sub, request_id, now) = (&mut topic.subs[request.sub], request.id, cx.now);
     let kind = sub.sub_type().name();
     let expire_rate = sub.expired.rate(now.ms);
-    let unacked = sub.entries.held().unacked_of(consumer);
+    let unacked = sub.unacked_of(&topic.state, consumer);
     let consumer = &mut sub.consumers[consumer];
     let connected = SystemTime::UNIX_EPOCH + Duration::from_millis(consumer.connected_ms);
     let response = proto::CommandConsumerStatsResponse {

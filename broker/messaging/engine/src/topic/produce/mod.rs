@@ -27,9 +27,10 @@ use vela_proto::ServerError;
 
 use self::access::ProducerAccessDecision;
 use self::closing::ProducerCloseReason;
-use super::clients::{ProducerOrConsumerHandle, TopicAttachError, TopicAttachRequest, host};
+use super::clients::{ProducerOrConsumerHandle, TopicAttachError, TopicAttachRequest};
 use super::lifetime::quota;
 use super::{Topic, TopicContext, segment};
+use crate::base::client::host;
 use crate::base::error_code;
 use crate::base::keys::ProducerKey;
 use crate::base::meter::{EventRateMeter, TrafficMeters};
@@ -420,6 +421,7 @@ impl Topic {
             Ok(sequence) => sequence,
             Err(error) => return refuse(cx, client, open, error),
         };
+        (cx.engine.refusals).admitted(&self.name, (None, &name), &open.address);
         if let Some(epoch) = epoch {
             access::begin_epoch(self, cx.commits, epoch);
             self.access.fenced.retain(|it| *it != open.address);

@@ -11,10 +11,13 @@ use vela_proto::ServerError;
 
 use super::dedup::{self, DUPLICATE, DedupDecision};
 use super::{chunk_mark, closing, entry_metadata, overlap, overtaking, rate, replicator, restarts};
+use crate::access::refusals::Applicant;
+use crate::admin::diagnosis::RefusedRequest;
 use crate::base::error_code;
 use crate::base::keys::ProducerKey;
 use crate::base::meter::EntrySizeHistogram;
 use crate::commit::{AfterCommitAction, CommitLog};
+use crate::context::refusals;
 use crate::message::{
     ClientSessionRef, ProducerOrConsumerRef, PublishReceipt, PublishRequest, SendPayloadKind,
     SendReceiptContext, SessionMessage, StaticServerError,
@@ -304,6 +307,7 @@ impl Topic {
             super::terminate::review_later(self, cx);
             return self.producers[key].withheld.push(send);
         }
+        self.report_refused_send(cx, key, refusal);
         let producer = &mut self.producers[key];
         // A producer that the refusal closes resends its later messages too, each time it reopens.
         let closes = producer.open.is_brittle && refusal.0 != ServerError::ChecksumError;
@@ -319,6 +323,27 @@ impl Topic {
             producer: key,
             refusal,
         });
+    }
+
+    #[cold]
+    fn report_refused_send(
+        &self,
+        cx: &mut TopicContext<'_>,
+        key: ProducerKey,
+        refusal: StaticServerError,
+    ) {
+        let producer = &self.producers[key];
+        let who = Applicant {
+            request: RefusedRequest::Message,
+            operation: None,
+            subscription: None,
+            name: Some(producer.name.as_str().into()),
+            keeps_name: producer.open.user_named,
+            principal: None,
+            session: producer.client.session,
+            address: producer.open.address.clone(),
+        };
+        refusals::report(cx.engine, who, Some(self.name.clone()), refusal);
     }
 
     /// Stores an entry, unless it is refused or a duplicate.

@@ -1,0 +1,165 @@
+//! The requests that were recently refused, for the log and for `vela why`.
+//!
+//! A refusal is kept on the core of its topic, which forgets it when it admits the same client,
+//! whichever connection that client then uses.
+
+use std::collections::VecDeque;
+
+use super::authorization::Operation;
+use crate::admin::diagnosis::{RefusalKind, RefusedRequest};
+use crate::base::client::{ClientSessionRef, host};
+use crate::base::principal::Principal;
+use crate::base::time::Now;
+use crate::name::TopicName;
+
+/// Maximum number of distinct refusals that a core keeps. Beyond that, the least recently repeated
+/// one is forgotten, and first those without a topic, which need no credentials.
+const REFUSALS_MAX: usize = 128;
+/// How long a refusal counts as recent, in milliseconds. Clients wait up to a minute between two
+/// attempts.
+const RECENT_MS: u64 = 120_000;
+/// The period in which a core logs a refusal once, and [`LINES`] refusals in all, in milliseconds.
+const QUIET_MS: u64 = 60_000;
+const LINES: u32 = 30;
+
+/// Who has asked for what, apart from the topic.
+#[derive(Debug)]
+pub(crate) struct Applicant {
+    pub(crate) request: RefusedRequest,
+    /// The permission that the request needs on its topic, if that is known.
+    pub(crate) operation: Option<Operation>,
+    pub(crate) subscription: Option<Box<str>>,
+    /// The name of the producer or consumer.
+    pub(crate) name: Option<Box<str>>,
+    /// Whether the application has chosen `name`, so that its next attempt has the same.
+    pub(crate) keeps_name: bool,
+    pub(crate) principal: Option<Principal>,
+    pub(crate) session: ClientSessionRef,
+    /// The client's `host:port`.
+    pub(crate) address: String,
+}
+
+impl Applicant {
+    fn lasting_name(&self) -> Option<&str> {
+        self.name.as_deref().filter(|_| self.keeps_name)
+    }
+}
+
+/// A request that was refused, with the number of times that has happened.
+#[derive(Debug)]
+pub struct Refusal {
+    pub(crate) who: Applicant,
+    pub(crate) topic: Option<TopicName>,
+    pub(crate) kind: RefusalKind,
+    /// The error message that the client has received.
+    pub(crate) text: String,
+    /// Whether the role lacked the permission for [`Applicant::operation`].
+    pub(crate) lacked_permission: bool,
+    /// Whether the topic's namespace existed, and whether the topic was partitioned or scalable.
+    pub(crate) existence: [bool; 2],
+    pub(crate) times: u64,
+    /// Time of the first refusal, in milliseconds since the Unix epoch.
+    pub(crate) since_ms: u64,
+    /// Times of the last refusal, and from which it may be logged again, in monotonic milliseconds.
+    pub(crate) last_ms: u64,
+    pub(crate) quiet_until_ms: u64,
+}
+
+impl Refusal {
+    fn is_recent(&self, now: Now) -> bool {
+        now.ms.saturating_sub(self.last_ms) < RECENT_MS
+    }
+
+    fn repeats(&self, other: &Refusal) -> bool {
+        let (one, two) = (&self.who, &other.who);
+        (self.kind, &self.topic, one.request) == (other.kind, &other.topic, two.request)
+            && (&one.subscription, &one.principal) == (&two.subscription, &two.principal)
+            && one.lasting_name() == two.lasting_name()
+            && host(&one.address) == host(&two.address)
+    }
+
+    /// Names are logged as strings, so that they are escaped.
+    fn log(&self, unlogged: u64) {
+        let who = &self.who;
+        tracing::info!(
+            request = ?who.request,
+            topic = self.topic.as_ref().map(TopicName::as_str),
+            subscription = who.subscription.as_deref(),
+            name = who.name.as_deref(),
+            role = who.principal.as_ref().map(Principal::client),
+            peer = %who.address,
+            cause = self.text.as_str(),
+            times = self.times,
+            unlogged = (unlogged > 0).then_some(unlogged),
+            "a client is refused"
+        );
+    }
+}
+
+/// A core's recent refusals, the least recently repeated first.
+#[derive(Debug, Default)]
+pub(crate) struct RefusalLog {
+    recent: VecDeque<Refusal>,
+    /// The end of the period in which `lines` were logged, in monotonic milliseconds.
+    period_end_ms: u64,
+    lines: u32,
+    /// The refusals that had no room in the log since its last line.
+    unlogged: u64,
+}
+
+impl RefusalLog {
+    /// Keeps a refusal, and logs it unless that was done a short while ago.
+    pub(crate) fn record(&mut self, mut refusal: Refusal, now: Now) {
+        self.recent.retain(|it| it.is_recent(now));
+        (refusal.since_ms, refusal.last_ms) = (now.wall_ms, now.ms);
+        let same = self.recent.iter().position(|it| it.repeats(&refusal));
+        if let Some(earlier) = same.and_then(|index| self.recent.remove(index)) {
+            refusal.times += earlier.times;
+            (refusal.since_ms, refusal.quiet_until_ms) = (earlier.since_ms, earlier.quiet_until_ms);
+        }
+        if now.ms >= self.period_end_ms {
+            (self.period_end_ms, self.lines) = (now.ms + QUIET_MS, 0);
+        }
+        if now.ms >= refusal.quiet_until_ms && self.lines < LINES {
+            refusal.log(std::mem::take(&mut self.unlogged));
+            (refusal.quiet_until_ms, self.lines) = (now.ms + QUIET_MS, self.lines + 1);
+        } else if now.ms >= refusal.quiet_until_ms {
+            self.unlogged += 1;
+        }
+        if self.recent.len() == REFUSALS_MAX {
+            let anonymous = self.recent.iter().position(|it| it.topic.is_none());
+            self.recent.remove(anonymous.unwrap_or(0));
+        }
+        self.recent.push_back(refusal);
+    }
+
+    /// Forgets the refusals of a client that `topic` has now admitted from `address`: a consumer of
+    /// `subscription`, or else the producer `name`.
+    pub(crate) fn admitted(
+        &mut self,
+        topic: &TopicName,
+        (subscription, name): (Option<&str>, &str),
+        address: &str,
+    ) {
+        self.recent.retain(|it @ Refusal { who, .. }| {
+            let is_same = match who.request {
+                RefusedRequest::Lookup => true,
+                RefusedRequest::Consumer => who.subscription.as_deref() == subscription,
+                RefusedRequest::Producer => {
+                    subscription.is_none() && who.lasting_name().is_none_or(|it| it == name)
+                }
+                RefusedRequest::Message | RefusedRequest::Connection => false,
+            };
+            let names = |it: &TopicName| it == topic || it.as_str() == topic.base();
+            // Another role on the same host may have been admitted.
+            it.lacked_permission
+                || !(is_same
+                    && it.topic.as_ref().is_some_and(names)
+                    && host(&who.address) == host(address))
+        });
+    }
+
+    pub(crate) fn recent(&self, now: Now) -> impl Iterator<Item = &Refusal> {
+        self.recent.iter().filter(move |each| each.is_recent(now))
+    }
+}
