@@ -237,6 +237,21 @@ tests:
         eval_time: 9m
         exp_samples: [{labels: '{alertname="VelaAbsent"}', value: 1}]
 
+  - name: a backlog that keeps growing is reported, and one that is large, small or worked off is not
+    interval: 5m
+    input_series:
+      - *up
+      - {series: 'pulsar_subscription_back_log_no_delayed{job="vela", subscription="growing"}', values: "2000+500x30"}
+      - {series: 'pulsar_subscription_back_log_no_delayed{job="vela", subscription="large"}', values: "90000x30"}
+      - {series: 'pulsar_subscription_back_log_no_delayed{job="vela", subscription="small"}', values: "0+10x30"}
+      - {series: 'pulsar_subscription_back_log_no_delayed{job="vela", subscription="burst"}', values: "0x12 90000-1000x17"}
+      - {series: 'pulsar_subscription_back_log_no_delayed{job="vela", subscription="hourly"}', values: "0+900x11 0+900x11 0+900x11"}
+      - {series: 'vela_findings{job="vela", reason="refused-busy", state="stopped"}', values: "1x30"}
+    promql_expr_test:
+      - expr: count by (alertname, subscription) (max_over_time(ALERTS{alertstate="firing"}[2h]))
+        eval_time: 2h
+        exp_samples: [{labels: '{alertname="VelaBacklogGrowing", subscription="growing"}', value: 1}]
+
   - name: a broker that stays away and a subscription that stays blocked are reported, and short spells are not
     interval: 30s
     input_series:

@@ -304,7 +304,7 @@ groups:
 
       # A refused client is no stall, and a blocked subscription has an alert of its own.
       - alert: VelaClientsStopped
-        expr: sum by (job, reason) (vela_findings{state="stopped", reason!~"unauthorized|subscription-unacked"}) > 0
+        expr: sum by (job, reason) (vela_findings{state="stopped", reason!~"unauthorized|refused-.*|subscription-unacked"}) > 0
         for: 15m
         labels:
           severity: warning
@@ -320,6 +320,19 @@ groups:
         annotations:
           summary: "{{ $labels.subscription }} of {{ $labels.topic }} is blocked by unacknowledged messages"
           description: It has too many unacknowledged messages. Run `vela why`, and see why its consumers do not acknowledge.
+
+      # The lowest values are compared, so a backlog that is worked off in bursts raises nothing.
+      - alert: VelaBacklogGrowing
+        expr: >-
+          max by (job, namespace, topic, subscription) (min_over_time(pulsar_subscription_back_log_no_delayed[15m]))
+          > max by (job, namespace, topic, subscription) (min_over_time(pulsar_subscription_back_log_no_delayed[15m] offset 15m))
+          > 1000
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backlog of {{ $labels.subscription }} on {{ $labels.topic }} keeps growing, and has {{ $value | humanize }} entries"
+          description: Run `vela why`. If nothing blocks the subscription, its consumers are too few or too slow.
 
       # Raise the age if your transactions are meant to last longer, as Flink's do with rare checkpoints.
       - alert: VelaTransactionOpenLong
