@@ -18,6 +18,7 @@ mod builder;
 pub mod cli;
 mod client;
 mod consumer;
+#[cfg(unix)]
 #[doc(hidden)]
 pub mod context;
 pub mod core;

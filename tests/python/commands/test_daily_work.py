@@ -217,7 +217,9 @@ def test_changes_count_the_messages_in_batches(vela, client, topic, partitions):
             assert re.search(effect, vela.report), vela.report
     for line in f"subscriptions skip {topic} s all", f"subscriptions delete {topic} s", f"topics delete {topic}":
         assert vela(f"{line} --dry-run --json")["discarded"] == {"messages": 36, "precision": "exact"}
-    assert vela(f"policies set {topic} messageTTL 1h --dry-run --json")["discarded"] == {"messages": None, "precision": "unknown"}
+    assert vela("policies set public/default messageTTL 1h --dry-run --json")["discarded"] == {"messages": None, "precision": "unknown"}
+    assert vela(f"policies set {topic} messageTTL 1h --dry-run --json")["discarded"] == {"messages": 0, "precision": "exact"}
+    eventually(lambda: vela(f"policies set {topic} messageTTL 1s --dry-run --json")["discarded"]["messages"] == 36)
     vela(f"topics delete {topic}")
     assert re.search(r"discards 36 stored messages \(.+\), with 36 unacknowledged messages", vela.report)
 

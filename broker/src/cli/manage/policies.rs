@@ -21,7 +21,7 @@ use self::typed::PolicyValueInput;
 use super::change::{PlannedAdminChange, ResourceStateAfterChange};
 use super::names::NamespaceOrTopicArg;
 use super::output::cell;
-use super::{AdminCommandResult, CliAdminClient, CliOutput, units};
+use super::{AdminCommandResult, CliAdminClient, CliOutput, count, units};
 
 const PARTITIONS: &str = "defaultNumPartitions";
 
@@ -217,14 +217,30 @@ impl NamespaceOrTopicPolicy<'_> {
     }
 
     /// Plans the change that sets the policy to `value` on the command's namespace or topic.
-    fn change(&self, before: PolicyValuesByLevel, value: &Value) -> PlannedAdminChange {
+    fn change(
+        &self,
+        admin: &CliAdminClient,
+        before: PolicyValuesByLevel,
+        value: &Value,
+    ) -> PlannedAdminChange {
         let after = before.clone().with(self.target.level, value);
+        // Counting for a namespace would load all its topics.
+        let older_than = |seconds| {
+            let is_topic = self.target.level == PolicyHierarchyLevel::Topic;
+            let (path, action) = (self.target.to_string(), format!("olderThan={seconds}"));
+            let counted = is_topic.then(|| count::forecast(admin, &path, &action))?;
+            counted.ok().map(|it| it.discarded)
+        };
         PlannedAdminChange::new(
             self.subject(),
             Ok(Some(self.describe(&before))),
             Some(self.describe(&after)),
         )
-        .discarding(loss(self.policy, &before.effective(), &after.effective()))
+        .discarding(loss(
+            self.policy,
+            (&before.effective(), &after.effective()),
+            older_than,
+        ))
     }
 
     /// Merges `changes` with the policy's unchanged members, because the admin API resets any
@@ -327,7 +343,7 @@ impl NamespaceOrTopicPolicy<'_> {
             Ok(ResourceStateAfterChange { state, failure })
         };
         let is_set = before.source() == Some(self.target.level);
-        self.change(before, &value).moot_if(is_set).make(
+        self.change(admin, before, &value).moot_if(is_set).make(
             admin,
             || self.send(admin, &value),
             read_back,
@@ -371,7 +387,7 @@ impl NamespaceOrTopicPolicy<'_> {
             true => admin.send("DELETE", &self.path(), None),
             false => self.remove_offload_policies(admin),
         };
-        self.change(self.levels(admin)?, &left)
+        self.change(admin, self.levels(admin)?, &left)
             .moot_if(false)
             .make_exactly(admin, send, || {
                 Ok(Some(self.describe(&self.levels(admin)?)))

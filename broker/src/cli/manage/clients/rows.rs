@@ -78,9 +78,7 @@ impl<'a> Client<'a> {
             .0
             .iter()
             .flat_map(|it| names.iter().filter_map(|name| it.get(name)));
-        let sum = values
-            .filter_map(Value::as_f64)
-            .fold(0.0, |sum, it| sum + it);
+        let sum: f64 = values.filter_map(Value::as_f64).sum();
         let since = self.text("connectedSince").and_then(|it| it.parse().ok());
         let is_new = since.is_some_and(|it| Timestamp::now().duration_since(it) < RATE_WINDOW);
         (sum > 0.0 || !is_new).then_some(sum)

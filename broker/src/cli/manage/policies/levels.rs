@@ -7,6 +7,7 @@ use vela_metadata::policy::{
 };
 
 use crate::cli::manage::change::MessageLoss;
+use crate::cli::manage::count::MessageCount;
 use crate::cli::manage::units;
 
 /// A policy's values at the topic, namespace and broker levels. `null` means inherited from the
@@ -96,11 +97,12 @@ fn discarding_limit(policy: &PolicyDefinition, value: &Value) -> Option<(&'stati
 }
 
 /// Describes the messages that the broker keeps under the effective value `before` but would
-/// discard under `after`, if any.
+/// discard under `after`, if any. `older_than` counts the unacknowledged messages beyond an age in
+/// seconds, if it can.
 pub(super) fn loss(
     policy: &PolicyDefinition,
-    before: &Value,
-    after: &Value,
+    (before, after): (&Value, &Value),
+    older_than: impl FnOnce(u64) -> Option<MessageCount>,
 ) -> Option<MessageLoss> {
     if policy.is(&REPLICATION) {
         return replication_loss(before, after);
@@ -121,16 +123,22 @@ pub(super) fn loss(
     if discarding_limit(policy, before).is_some_and(|(_, old)| old <= limit) {
         return None;
     }
+    let is_age = policy.is(&TTL) || policy.is(&AGE_QUOTA);
+    let count = is_age.then(|| older_than(limit)).flatten();
     let limit = units::show(field, &limit.into()).unwrap_or_else(|| units::size(0));
-    Some(MessageLoss::uncounted(
-        &if policy.is(&TTL) || policy.is(&AGE_QUOTA) {
-            format!("unacknowledged messages that are older than {limit}")
-        } else if policy.is(&EXPIRATION) {
-            format!("subscriptions that have had no consumer for {limit}, with their backlogs")
-        } else {
-            format!("unacknowledged messages, the oldest of each backlog that exceeds {limit}")
-        },
-    ))
+    if let Some(now) = count {
+        let text = format!(
+            "unacknowledged messages once they are older than {limit}: now {now} in all backlogs together"
+        );
+        return Some(MessageLoss { text, count });
+    }
+    Some(MessageLoss::uncounted(&if is_age {
+        format!("unacknowledged messages that are older than {limit}")
+    } else if policy.is(&EXPIRATION) {
+        format!("subscriptions that have had no consumer for {limit}, with their backlogs")
+    } else {
+        format!("unacknowledged messages, the oldest of each backlog that exceeds {limit}")
+    }))
 }
 
 /// Describes the replication backlog that is discarded when the cluster list changes from `before`
