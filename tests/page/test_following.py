@@ -1,7 +1,6 @@
 """Following new messages, and saving messages."""
 
 import base64
-import json
 
 import pytest
 from playwright.sync_api import expect
@@ -9,14 +8,9 @@ from playwright.sync_api import expect
 from controls import BOTH, button, column, confirm, press, region
 from publishing import admin, admin_path, make_partitions, topic_stats
 from rawpulsar import RawConnection
+from saving import saved
 
 ORDERS = "persistent://public/default/orders"
-
-
-def saved(page, scope=None):
-    with page.expect_download() as download:
-        button(scope or page, "Save").click()
-    return [json.loads(line) for line in download.value.path().read_bytes().splitlines()]
 
 
 def test_new_messages_are_followed_and_saved_whole(page, broker, raw, look):
@@ -36,6 +30,15 @@ def test_new_messages_are_followed_and_saved_whole(page, broker, raw, look):
     assert (lines[0]["key"], lines[0]["properties"], lines[0]["truncated"]) == ("k", {"__proto__": "p"}, False)
     subscriptions = topic_stats(broker, ORDERS)["subscriptions"]
     assert {name: each["msgBacklog"] for name, each in subscriptions.items()} == {"billing": 2}
+
+
+def test_all_matches_are_saved_and_not_only_those_that_are_listed(page, raw):
+    raw.producer(ORDERS)
+    raw.publish_batch([b"%s %d" % (b"odd" if n % 2 else b"even", n) for n in range(2400)])
+    page.goto("/#/topic?name=orders&tab=messages&text=odd&order=oldest")
+    expect(region(page, "Messages")).to_contain_text("50 messages so far")
+    assert [line["value"] for line in saved(page)] == [f"odd {n}" for n in range(1, 2400, 2)]
+    expect(page.locator("#toast")).to_have_text("Saved 1,200 messages")
 
 
 @pytest.mark.long

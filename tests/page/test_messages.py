@@ -12,6 +12,7 @@ from harness.polling import LIMIT_MS
 from publishing import admin, admin_path, make_partitions, publish_raw
 from rawpulsar import batch_payload
 from rawpulsar.wire import varint
+from typed_messages import READING, delimited, record
 
 ORDERS = "persistent://public/default/orders"
 NOON = int(datetime(2030, 5, 17, 12, tzinfo=UTC).timestamp() * 1000)
@@ -49,11 +50,6 @@ def long(value):
 
 def java_string_hash(text):
     return sum(ord(unit) * 31**power for power, unit in enumerate(reversed(text))) % 2**31
-
-
-def delimited(number, *parts):
-    """A string or a message in Protocol Buffers' encoding."""
-    return varint(number << 3 | 2) + varint(sum(map(len, parts))) + b"".join(parts)
 
 
 def test_find_a_message_by_key_property_text_and_time(page, broker, raw, look):
@@ -111,9 +107,50 @@ def test_a_search_finds_the_text_that_is_shown(page, broker, raw):
     raw.publish_batch([long(n) + long(0) + long(int(n == 7)) + long(0) for n in range(1100)], producer_id=2)
     page.goto("/#/topic?name=typed&tab=messages&text=PAID")
     expect(column(page, "Value")).to_have_text(['{"id":7,"note":null,"state":"PAID","history":[]}'])
-    page.get_by_label("only the stored bytes").check()
-    button(page, "Search").click()
-    expect(page.get_by_text("No message matches")).to_be_visible()
+
+
+def test_json_is_found_by_the_text_that_the_application_wrote(page, raw):
+    raw.producer(ORDERS)
+    values = [json.dumps({"text": text}) for text in ['<a href="x">', r"C:\dir", "other"]]
+    raw.publish_batch([value.encode() for value in values])
+    page.goto("/#/topic?name=orders&tab=messages")
+    expect(page.get_by_label("Payload contains")).to_have_attribute("placeholder", "text, case-sensitive")
+    for typed, value in zip(['<a href="x">', r"C:\dir", " other "], values, strict=True):
+        page.get_by_label("Payload contains").fill(typed)
+        button(page, "Search").click()
+        expect(column(page, "Value")).to_have_text([value])
+
+
+def test_a_time_range_finds_messages_that_were_stored_after_later_ones(page, raw):
+    raw.producer(ORDERS)
+    for sequence, (seconds, text) in enumerate([(1, "on time"), (3, "later"), (0, "batched"), *[(90, "much later")] * 5, (0, "from afar")]):
+        raw.publish(text.encode(), sequence, publish_time=NOON + 1000 * seconds)
+    page.goto("/#/topic?name=orders&tab=messages&order=oldest&from=2030-05-17T12:00:00Z&to=2030-05-17T12:00:01Z")
+    expect(column(page, "Value")).to_have_text(["batched"])
+    expect(region(page, "Messages")).to_contain_text("Left out: 6 entries")
+    link(page, "Search them too").click()
+    expect(column(page, "Value")).to_have_text(["batched", "from afar"])
+
+
+def test_a_backlog_lacks_the_acknowledged_messages_of_a_batch(page, broker, raw):
+    assert admin(broker, "PUT", f"{admin_path(ORDERS)}/subscription/billing")[0] == 204
+    raw.producer(ORDERS)
+    raw.publish_batch([b"%d" % n for n in range(100)])
+    ledger, entry = admin(broker, "POST", f"{admin_path(ORDERS)}/searchMessages", {})[1]["messages"][0]["id"].split(":")
+    target = {"ledgerId": int(ledger), "entryId": int(entry), "batchIndex": 60}
+    assert admin(broker, "POST", f"{admin_path(ORDERS)}/subscription/billing/resetcursor", target)[0] == 204
+    page.goto("/#/topic?name=orders&tab=messages&order=oldest&subscription=billing")
+    expect(column(page, "Value")).to_have_text([f"{n}" for n in range(60, 100)])
+
+
+def test_enter_opens_the_first_match_of_the_search(page, raw):
+    raw.producer(ORDERS)
+    page.goto("/#/topics")
+    expect(page.locator("tbody a")).to_have_count(1)
+    page.keyboard.press("/")
+    page.keyboard.type("ord")
+    page.keyboard.press("Enter")
+    expect(link(page, "Messages")).to_be_visible()
 
 
 def test_a_search_has_every_message_once_and_acknowledges_none(broker, raw):
@@ -156,53 +193,28 @@ def test_malformed_entries_are_listed_with_their_problem(page, raw):
         (batch_payload([b"whole", b"cut"])[:-1], {"num_messages_in_batch": 2}),
         (b"not LZ4", {"compression": "LZ4", "uncompressed_size": 1 << 30}),
         (b"\x01\x02", {"encryption_keys": [{"key": "k", "value": b"v"}]}),
-        (b"part", {"uuid": "u", "chunk_id": 0, "num_chunks_from_msg": 3}),
+        (b"part", {"uuid": "u", "chunk_id": 2, "num_chunks_from_msg": 3, "total_chunk_msg_size": 12}),
         (b"", {"null_value": True, "publish_time": 2**64 - 1}),
     ]):
         raw.publish(payload, sequence, **metadata)
     page.goto("/#/topic?name=orders&tab=messages&order=oldest")
-    expect(column(page, "Value")).to_contain_text(["whole", "essage 1", "1073741824", "is encrypted", "chunk 1 of 3", "null"])
+    expect(column(page, "Value")).to_contain_text(["whole", "essage 1", "1073741824", "is encrypted", "other chunks were not found", "null"])
 
 
-def test_payloads_are_decoded_by_their_schemas(page, broker, raw):
-    def field(name, number, kind, type_name=b"", label=1):
-        return delimited(2, delimited(1, name), bytes([0x18, number, 0x20, label, 0x28, kind]), delimited(6, type_name))
-
-    message = delimited(
-        4, delimited(1, b"Reading"), field(b"name", 1, 9), field(b"values", 2, 17, label=3),
-        field(b"next", 3, 11, b".lab.Reading"), field(b"unit", 4, 14, b".lab.Unit"),
-    )
-    unit = delimited(5, delimited(1, b"Unit"), delimited(2, delimited(1, b"KELVIN"), b"\x10\x01"))
-    native = {
-        "fileDescriptorSet": base64.b64encode(delimited(1, delimited(1, b"a.proto"), delimited(2, b"lab"), message, unit)).decode(),
-        "rootMessageTypeName": "lab.Reading", "rootFileDescriptorName": "a.proto",
-    }
+def test_payloads_that_their_schemas_do_not_describe_are_shown_with_the_reason(page, broker, raw):
     reading = delimited(1, b"oven") + delimited(2, long(-1), long(300)) + delimited(3, b"\x20\x01") + b"\x48\x07"
     order = long(2**63 - 1) + long(1) + long(2) + "ü".encode() + long(1) + long(-2) + long(2) + long(0) + long(1) + long(0)
     decoded = '{"id":9223372036854775807,"note":"ü","state":"PAID","history":["NEW","PAID"]}'
 
-    def record(**types):
-        return {"type": "record", "name": "R", "fields": [{"name": name, "type": kind} for name, kind in types.items()]}
-
-    logical = record(
-        at={"type": "long", "logicalType": "timestamp-millis"}, tags={"type": "map", "values": "double"},
-        price={"type": "bytes", "logicalType": "decimal", "precision": 4, "scale": 2},
-    )
-    pair = {"key.schema.type": "INT32", "value.schema.type": "AVRO", "kv.encoding.type": "INLINE"}
-    info = {"__PARSING_INFO__": json.dumps([{"number": 1, "name": "name", "type": "STRING"}])}
+    outermost = [{"number": 1, "name": "name", "type": "STRING"}, {"number": 3, "name": "next", "type": "MESSAGE"}]
+    info = {"__PARSING_INFO__": json.dumps(outermost)}
     cases = [
-        ("AVRO", ORDER, {}, {order: decoded, order[:-1]: "does not fit its schema: it ends too early"}),
-        ("AVRO", logical, {}, {
-            long(NOON) + long(1) + long(1) + b"a" + struct.pack("<d", 0.5) + long(0) + long(1) + b"\xfb":
-                '{"at":"2030-05-17T12:00:00.000Z","tags":{"a":0.5},"price":-0.05}'}),
-        ("AVRO", record(none={"type": "array", "items": "null"}), {}, {long(2**60): "too many values"}),
-        ("AVRO", record(next=["null", "R"]), {}, {long(1) * 500: "nested too deeply"}),
-        ("PROTOBUF_NATIVE", native, {}, {reading: '{"name":"oven","values":[-1,300],"next":{"unit":"KELVIN"},"9":7}'}),
-        ("PROTOBUF", record(name="string"), info, {reading[:6]: '{"name":"oven"}'}),
-        ("KEY_VALUE", {"key": "", "value": ORDER}, pair, {struct.pack(">iii", 4, 77, len(order)) + order: f"77{decoded}"}),
-        ("INT64", "", {}, {struct.pack(">q", -(2**63)): "-9223372036854775808", b"x": "1 bytes instead of 8"}),
-        ("TIMESTAMP", "", {}, {struct.pack(">q", NOON): "2030-05-17T12:00:00.000Z"}),
-        ("STRING", "", {"__charset": "ISO-8859-1"}, {b"Zo\xeb": "Zoë"}),
+        ("AVRO", ORDER, {}, {order: decoded, order[:-1]: "cannot be decoded: it ends too early"}),
+        ("AVRO", record("R", none={"type": "array", "items": "null"}), {}, {long(2**60): "too many values"}),
+        ("AVRO", record("R", next=["null", "R"]), {}, {long(1) * 500: "nested too deeply"}),
+        ("PROTOBUF_NATIVE", READING, {}, {reading: '{"oven_name":"oven","values":[-1,300],"next":{"unit":"KELVIN"},"9":7}'}),
+        ("PROTOBUF", record("R", name="string"), info, {reading[:6] + delimited(3, b"\x20\x01"): '{"name":"oven","next":{"4":1}}'}),
+        ("INT64", "", {}, {b"x": "1 bytes instead of 8"}),
     ]
     for number, (kind, definition, properties, payloads) in enumerate(cases):
         topic = f"typed-{number}"
@@ -222,7 +234,7 @@ def test_each_message_is_read_by_its_own_version_of_the_schema(page, broker, raw
     raw.publish(bytes(4), 0, schema_version=bytes(8))
     raw.publish(bytes(4) + long(5000) + b"x" * 5000, 1, schema_version=struct.pack(">q", 1))
     page.goto("/#/topic?name=orders&tab=messages")
-    expect(column(page, "Value")).to_contain_text(["Open it", '{"id":0,"note":null,"state":"NEW","history":[]}'])
+    expect(column(page, "Value")).to_contain_text(['"text":"xxx', '{"id":0,"note":null,"state":"NEW","history":[]}'])
     column(page, "Message ID").get_by_role("button").first.click()
     expect(page.get_by_role("dialog")).to_contain_text("AVRO, version 1")
     expect(page.get_by_role("dialog").locator("pre")).to_contain_text(f'"text": "{"x" * 5000}"')
@@ -249,7 +261,7 @@ def test_a_test_message_reaches_the_partition_of_its_key_and_adds_no_schema(page
     dialog.get_by_label("Properties").fill("test")
     button(dialog, "Publish").click()
     expect(dialog.get_by_role("alert")).to_contain_text("name=value")
-    dialog.get_by_label("Properties").fill("test=a=b\nby=me\n")
+    dialog.get_by_label("Properties").fill("test=a=b\n by = me \n")
     confirm(page, "Publish")
     expect(column(page, "Key")).to_have_text(["customer-123456"])
     message = consumer.receive(LIMIT_MS)
@@ -264,7 +276,7 @@ def test_a_test_message_begins_as_a_sample_of_the_schema(page, broker, raw, look
     page.goto("/#/topic?name=orders&tab=messages")
     button(page, "Publish a message").click()
     dialog = page.get_by_role("dialog")
-    value = dialog.get_by_label("Value (in Avro")
+    value = dialog.get_by_label("Value (as JSON")
     sample = json.loads(value.input_value())
     look("publish")
     value.fill(json.dumps(sample | {"state": "LOST"}))
@@ -273,3 +285,15 @@ def test_a_test_message_begins_as_a_sample_of_the_schema(page, broker, raw, look
     value.fill(json.dumps(sample | {"id": 2**63 - 1}))
     confirm(page, "Publish")
     expect(column(page, "Value")).to_have_text(['{"id":9223372036854775807,"note":"","state":"NEW","history":[]}'])
+
+
+def test_json_that_typed_consumers_could_not_read_is_not_published(page, broker, raw):
+    add_schema(broker, "orders", "JSON", ORDER)
+    raw.subscribe(ORDERS)
+    page.goto("/#/topic?name=orders&tab=messages")
+    button(page, "Publish a message").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Value (as JSON").fill('{"id":"not a number"}')
+    button(dialog, "Publish").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("id: expected a value of the type long")
+    assert search(broker) == []

@@ -106,7 +106,7 @@ KEEP_NOTHING = {
         *under("GET scalable/NAME/", "countMessages subscriptions/{subscription}/countMessages"),
         *under("GET scalable/", "{tenant}/{namespace} NAME/permissions NAME/stats NAME/subscriptions-overview NAME/segments/{id}/stats"),
         *under("GET /admin/v3/packages/{type}/{tenant}/", "{namespace} {namespace}/{package} {namespace}/{package}/{version}/metadata"),
-        *under("GET schemas/NAME/", "schema schema/{version} schemas metadata"),
+        *under("GET schemas/NAME/", "schema schema/{version} schemas metadata fields differences"),
         *under("GET /admin/v3/transactions/", """
             coordinators coordinatorStats coordinatorInternalStats/{coordinatorId} transactionMetadata/{mostSigBits}/{leastSigBits}
             slowTransactions/{timeout} transactionBufferStats/NAME transactionInBufferStats/NAME/{mostSigBits}/{leastSigBits}

@@ -103,6 +103,7 @@ fn engine_codec_limiter_and_log_are_pure() {
         "broker/messaging/selector/src",
         "broker/messaging/topic-name/src",
         "broker/messaging/schema/src",
+        "broker/messaging/payload/src",
         "broker/messaging/topic-pattern/src",
         "broker/messaging/scalable/src",
         "broker/backup/logic/src",
