@@ -211,7 +211,7 @@ def check_lists(page, topics):
     expect(page.get_by_text("Not listed")).to_have_text([re.compile(f"^Not listed: {idle} idle topic")] if idle else [])
 
     page.goto("/#/namespaces?tenant=public")
-    groups = {name: [it for it in topics if it.name.startswith(name)] for name in ("public/default", "public/other")}
+    groups = {name: [it for it in topics if it.name.startswith(name)] for name in ("public/default", "public/functions", "public/other")}
     await_table(page, [row_of(own, Namespace=name, Topics=len(own)) if own else ({"Topics": 0, "Stored": 0}, ()) for name, own in groups.items()])
     page.goto("/#/tenants")
     of_all = figures_of(topics)

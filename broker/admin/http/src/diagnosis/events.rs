@@ -8,7 +8,7 @@ use super::journal;
 use crate::cluster::own_name;
 use crate::{ApiState, wall_ms};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use vela_engine::cluster::{BrokerId, ClusterBroker, ClusterTopologySnapshot};
 
@@ -123,18 +123,31 @@ impl BrokerEventHistory {
     }
 }
 
-/// Merges the events of several brokers, newest first. An event that several brokers observed
-/// appears once.
-pub(super) fn join(mut events: Vec<BrokerHistoryEvent>) -> Vec<BrokerHistoryEvent> {
-    // A broker process keeps its id when it rejoins, so only events without a start in between are
-    // the same departure.
-    events.sort_by_key(|it| (it.member, it.time_ms));
-    let is_start = |it: &BrokerHistoryEvent| it.kind == "started";
-    let same = events
-        .chunk_by(|a, b| a.member.is_some() && a.member == b.member && is_start(a) == is_start(b));
-    // A broker that missed the notice of a graceful shutdown reports the peer as lost.
-    let first = same.filter_map(|all| all.iter().min_by_key(|it| it.kind == "lost"));
-    let mut events: Vec<_> = first.cloned().collect();
+/// Merges the histories of several brokers, each newest first. An event that several brokers
+/// observed appears once.
+pub(super) fn join(histories: Vec<Vec<BrokerHistoryEvent>>) -> Vec<BrokerHistoryEvent> {
+    // A broker process keeps its id when it rejoins, and an observer may learn of an event late. So
+    // the events of a member are matched by the number of its departures before them, not by time.
+    let mut numbered = Vec::new();
+    for history in histories {
+        let mut departures = BTreeMap::<BrokerId, usize>::new();
+        for event in history.into_iter().rev() {
+            let key = event.member.map(|id| {
+                let (count, is_start) =
+                    (departures.entry(id).or_default(), event.kind == "started");
+                let key = (id, *count, is_start);
+                *count += usize::from(!is_start);
+                key
+            });
+            numbered.push((key, event));
+        }
+    }
+    // Sort "lost" events last, so that deduplication drops them: a broker that missed a graceful
+    // shutdown notice reports the peer as lost.
+    numbered.sort_by_key(|(_, it)| (it.kind == "lost", it.time_ms));
+    let mut seen = BTreeSet::new();
+    numbered.retain(|(key, _)| key.is_none_or(|key| seen.insert(key)));
+    let mut events = Vec::from_iter(numbered.into_iter().map(|(_, event)| event));
     events.sort_by_key(|it| (std::cmp::Reverse(it.time_ms), it.kind == "lost"));
     events.truncate(EVENTS);
     events
@@ -227,23 +240,29 @@ mod tests {
         assert_eq!(kinds(departure(true, None)), ["lost"]);
         assert_eq!(kinds(departure(true, Some(1))), ["gained", "left"]);
         let both = [departure(false, Some(3)), departure(true, Some(3))];
-        assert_eq!(kinds(join(both.concat())), ["left"]);
+        assert_eq!(kinds(join(both.into())), ["left"]);
     }
 
     #[test]
     fn a_broker_that_rejoins_can_be_lost_again() {
-        let kinds = ["started", "lost", "started", "lost"];
-        let seen = |delay: u64| {
-            kinds
-                .iter()
-                .zip(0..)
-                .map(move |(kind, step)| BrokerHistoryEvent {
-                    time_ms: 100 * step + delay,
-                    member: Some(2),
-                    ..BrokerHistoryEvent::new(kind, "b")
-                })
+        let seen = |events: &[(&str, u64)]| {
+            let event = |&(kind, time_ms): &(&str, u64)| BrokerHistoryEvent {
+                time_ms,
+                member: Some(2),
+                ..BrokerHistoryEvent::new(kind, "b")
+            };
+            Vec::from_iter(events.iter().rev().map(event))
         };
-        let joined = join(seen(7).chain(seen(0)).collect());
+        let joined = join(vec![
+            seen(&[
+                ("started", 0),
+                ("lost", 100),
+                ("started", 200),
+                ("lost", 300),
+            ]),
+            // This observer began later, and was paused until the broker had returned.
+            seen(&[("lost", 250), ("started", 251), ("lost", 301)]),
+        ]);
         let joined = Vec::from_iter(joined.iter().map(|it| (it.kind.as_str(), it.time_ms)));
         assert_eq!(
             joined,

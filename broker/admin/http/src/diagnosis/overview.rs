@@ -493,7 +493,7 @@ async fn joined_snapshot(
                 part.describe(row);
                 lacks_rates |= part.lacks_rates;
                 diagnoses.extend(part.broker.get_mut("why").map(Value::take));
-                seen.append(&mut part.events);
+                seen.push(std::mem::take(&mut part.events));
                 part.add_rows_to(&mut survey);
             }
             Err(error) => {
