@@ -31,8 +31,8 @@ def vela(vela_binary, broker):
 
 
 def record(name, **fields):
-    return {"type": "record", "name": name,
-            "fields": [{"name": field} | (it if isinstance(it, dict) and "default" in it else {"type": it}) for field, it in fields.items()]}
+    fields = [{"name": field} | (it if "default" in it else {"type": it}) for field, it in fields.items()]
+    return {"type": "record", "name": name, "fields": fields}
 
 
 def order(zip_type="int", **more):

@@ -5,6 +5,16 @@ use serde_json::Value;
 use super::output::cell;
 use super::{AdminCommandResult, CliAdminClient, CliOutput};
 
+fn backlog(overview: &Value) -> String {
+    let text = |it| cell(overview.pointer(it));
+    let precision = match text("/totals/backlogPrecision").as_str() {
+        "about" => "about ",
+        "atLeast" => "at least ",
+        _ => "",
+    };
+    format!("{precision}{} messages", text("/totals/backlogMessages"))
+}
+
 pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
     let all = admin.get("broker-stats/overview?sort=backlogMessages")?;
     all.get("broker")
@@ -14,11 +24,6 @@ pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
         |it| all.pointer(it).and_then(Value::as_f64),
     );
     let mib = |it| number(it).map_or("?".into(), |it: f64| format!("{:.0} MiB", it / 1_048_576.0));
-    let precision = match text("/totals/backlogPrecision").as_str() {
-        "about" => "about ",
-        "atLeast" => "at least ",
-        _ => "",
-    };
     let brokers = all
         .pointer("/broker/cluster/brokers")
         .and_then(Value::as_array);
@@ -64,10 +69,7 @@ pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
                 text("/totals/msgRateOut")
             ),
         ),
-        (
-            "backlog",
-            format!("{precision}{} messages", text("/totals/backlogMessages")),
-        ),
+        ("backlog", backlog(&all)),
     ];
     if all.pointer("/broker/why/findings/0").is_some() {
         lines.push((
