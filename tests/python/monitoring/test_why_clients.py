@@ -10,12 +10,19 @@ import pytest
 from harness.polling import LIMIT_SECONDS, eventually
 from helpers.secured import NAMESPACE, TOPIC, secured_broker
 from publishing import admin, admin_path
+from rawpulsar import RawConnection
 from rawpulsar.frames import entry_bytes, send_frame
 
 pytestmark = pytest.mark.vela_only
 
 TYPES = ("Exclusive", "Failover", "Shared", "Key_Shared")
 TEXT, NUMBER = ({"name": "s", "schema_data": b"", "type": it} for it in ("String", "Int64"))
+
+
+@pytest.fixture(scope="module")
+def broker(make_broker, request):
+    """The refusals of other tests would use up the lines of the log. With two cores, a client and its topic can be on different ones."""
+    return make_broker(request, cores=2).start()
 
 
 def findings(broker, topic):
@@ -103,6 +110,20 @@ def test_a_refused_message_is_listed_but_a_probe_is_not(broker, raw, topic):
     assert sum("a client is refused" in line and topic in line for line in broker.log(1000).splitlines()) == 1
 
 
+def test_routine_answers_are_not_reported(broker, raw, topic):
+    missing = "persistent://no/such/" + topic.rpartition("/")[2]
+    for name in (missing + "-RETRY", missing + "-DLQ", missing):
+        assert raw.request("PARTITIONED_METADATA", "PARTITIONED_METADATA_RESPONSE", topic=name)["error"] == "TopicNotFound"
+    raw.subscribe(topic, consumer_name="a-seg-0")
+    refuse(raw, "SUBSCRIBE", topic, consumer_name="b-seg-0")
+
+    def refused():
+        found = json.loads(broker.http("/admin/v2/brokers/why"))["findings"]
+        return [(it["topic"], it["reason"]) for it in found if "refused" in it["reason"] and topic.rpartition("/")[2] in str(it["topic"])]
+
+    assert eventually(refused) == [(missing, "refused-not-found")]
+
+
 def test_a_quota_names_the_producer_and_a_backlog_counts_messages(broker, make_raw, raw, topic):
     assert admin(broker, "PUT", admin_path(topic) + "/subscription/s")[0] == 204
     raw.producer(topic)
@@ -111,9 +132,21 @@ def test_a_quota_names_the_producer_and_a_backlog_counts_messages(broker, make_r
     assert "a backlog of 21 messages and" in findings(broker, topic)[0]["sentence"]
     assert admin(broker, "POST", admin_path(topic) + "/backlogQuota", {"limitSize": 100, "policy": "producer_exception"})[0] == 204
     refuse(make_raw(), "PRODUCER", topic, producer_name="checkout")
-    eventually(lambda: ("checkout", "backlog-quota", 100) in [(it["producer"], it["reason"], it["limit"]) for it in findings(broker, topic)])
+    expected = ("checkout", "backlog-quota", 100)
+    eventually(lambda: expected in [(it["producer"], it["reason"], it["limit"]) for it in findings(broker, topic)])
     assert admin(broker, "DELETE", admin_path(topic) + "/backlogQuota")[0] == 204
     eventually(lambda: [it["reason"] for it in findings(broker, topic)] == ["no-consumer"])
+
+
+def test_a_flood_of_refusals_is_bounded_in_the_log_and_in_memory(make_broker):
+    broker = make_broker(cores=1).start()
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        for number in range(200):
+            raw.request("LOOKUP", "LOOKUP_RESPONSE", topic=f"persistent://no/such/{number}")
+    eventually(lambda: "no/such/199" in broker.http("/admin/v2/brokers/why"))
+    assert json.loads(broker.http("/admin/v2/brokers/why"))["counts"] == {"stopped": 128}
+    assert broker.log(1000).count("a client is refused") == 30
 
 
 def test_a_role_sees_only_its_own_clients(make_broker, vela_binary, tmp_path):

@@ -21,6 +21,8 @@ const RECENT_MS: u64 = 120_000;
 /// The period in which a core logs a refusal once, and [`LINES`] refusals in all, in milliseconds.
 const QUIET_MS: u64 = 60_000;
 const LINES: u32 = 30;
+/// For how long the members of a V5 consumer group may refuse each other a segment, in milliseconds.
+const HANDOVER_MS: u64 = 20_000;
 
 /// Who has asked for what, apart from the topic.
 #[derive(Debug)]
@@ -68,6 +70,15 @@ pub struct Refusal {
 impl Refusal {
     fn is_recent(&self, now: Now) -> bool {
         now.ms.saturating_sub(self.last_ms) < RECENT_MS
+    }
+
+    /// Whether this may be a V5 stream consumer that has met the previous owner of a segment. Its
+    /// group can assign the segment again, so that the consumer is never admitted.
+    fn is_handover(&self, now: Now) -> bool {
+        self.kind == RefusalKind::Busy
+            && self.who.request == RefusedRequest::Consumer
+            && (self.who.name.as_ref()).is_some_and(|it| it.contains("-seg-"))
+            && now.wall_ms_of(self.last_ms) < self.since_ms + HANDOVER_MS
     }
 
     fn repeats(&self, other: &Refusal) -> bool {
@@ -120,10 +131,11 @@ impl RefusalLog {
         if now.ms >= self.period_end_ms {
             (self.period_end_ms, self.lines) = (now.ms + QUIET_MS, 0);
         }
-        if now.ms >= refusal.quiet_until_ms && self.lines < LINES {
+        let is_due = now.ms >= refusal.quiet_until_ms && !refusal.is_handover(now);
+        if is_due && self.lines < LINES {
             refusal.log(std::mem::take(&mut self.unlogged));
             (refusal.quiet_until_ms, self.lines) = (now.ms + QUIET_MS, self.lines + 1);
-        } else if now.ms >= refusal.quiet_until_ms {
+        } else if is_due {
             self.unlogged += 1;
         }
         if self.recent.len() == REFUSALS_MAX {
@@ -160,6 +172,8 @@ impl RefusalLog {
     }
 
     pub(crate) fn recent(&self, now: Now) -> impl Iterator<Item = &Refusal> {
-        self.recent.iter().filter(move |each| each.is_recent(now))
+        self.recent
+            .iter()
+            .filter(move |it| it.is_recent(now) && !it.is_handover(now))
     }
 }

@@ -63,6 +63,13 @@ fn request_for(operation: Operation) -> RefusedRequest {
     }
 }
 
+/// Whether a consumer may be checking for a retry or dead letter topic with the name that older
+/// libraries gave it. The Go client does not mark that question as a probe.
+fn seeks_old_letter_topic(command: &BaseCommand) -> bool {
+    let lookup = command.partition_metadata.as_ref();
+    lookup.is_some_and(|it| it.topic.ends_with("-RETRY") || it.topic.ends_with("-DLQ"))
+}
+
 /// Remembers a command that is about to be handled, if it names a topic or a namespace.
 pub(super) fn expect(session: &mut Session, kind: Type, command: &BaseCommand) {
     let subject = rechecks::subject_of(kind, command);
@@ -99,7 +106,7 @@ pub(super) fn expect(session: &mut Session, kind: Type, command: &BaseCommand) {
         },
         topic: topic.map(clipped),
         subject,
-        is_probe: rechecks::is_probe(kind, command),
+        is_probe: rechecks::is_probe(kind, command) || seeks_old_letter_topic(command),
     };
     session.conn.unanswered.change(|all| {
         all.insert(rechecks::id_of(kind, number), Box::new(request));
