@@ -84,6 +84,8 @@ async def check(groups: list[list[Application]], cases: list[str], binary: Path,
             confirmed = sum(sent.outcome == "confirmed" for it in runs for sent in it.history.sent.values())
             delivered = sum(len(seen.deliveries) for it in runs for seen in it.history.subscriptions.values())
             print(f"  {confirmed} messages confirmed, {delivered} deliveries, {time.monotonic() - began:.0f} s", flush=True)
+            misfits, answers = sum(bool(it.app.trouble) for it in runs), sum(len(it.history.diagnoses) for it in runs)
+            print(f"  {misfits} clients stuck or refused on purpose, {answers} diagnoses judged")
             remains = sum((backlog.summary(it.history, each) for it in runs for each in it.app.subscriptions), Counter[str]())
             for reason, count in remains.items():
                 print(f"  {count} entries remain in a backlog: {reason or 'unexplained'}")

@@ -58,6 +58,10 @@ class Clients:
                     "connect", url=url, transactions=self.app.has("transactions"), timeout=TRANSACTION_SECONDS)
             return self._clients[key]
 
+    async def open_once(self, language: str, kind: str, options: dict[str, Any], schema: bool, region: int = 0, user: str = "") -> Handle:
+        client = await self._client(language, region, user)
+        return await client.driver.create("open", client=client.number, kind=kind, schema=schema, options=options)
+
     async def open(self, who: str, language: str, kind: str, options: dict[str, Any], region: int = 0) -> Handle:
         """Tries again after an error that may pass, as a supervisor would."""
         options = json.loads(json.dumps(options).replace(KEYS, str(self.site.drivers.folder)))
@@ -65,10 +69,10 @@ class Clients:
         unload_at = time.monotonic() + 15
         while True:
             try:
-                client = await self._client(language, region, who if kind == "stream" else "")
-                handle = await client.driver.create("open", client=client.number, kind=kind, schema=self.app.has("schema"), options=options)
+                handle = await self.open_once(language, kind, options, self.app.has("schema"), region, who if kind == "stream" else "")
             except (Failed, Killed) as error:
                 self.history.note(who, f"cannot open: {error!r}")
+                self.history.failed_opens += 1
                 await self.close_client_of(who)
                 lingers = language == "go" and re.search("ProducerBusy|ProducerFenced", str(error)) and self._go_may_linger()
                 # The V5 API shows the text of a refusal without its code.

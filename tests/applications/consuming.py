@@ -92,7 +92,12 @@ class Worker:
         if self.it.failure != "timeout":
             await self._settle(handle, self.it.failure, failed)
         if self.it.success == "transaction" and not (self.it.mixes_acks and self.random.random() < 0.5):
-            return await self._transact(handle, done)
+            await self._transact(handle, done)
+        else:
+            await self._acknowledge(handle, done)
+        self.seen.settled_at |= dict.fromkeys(done.values(), time.monotonic())
+
+    async def _acknowledge(self, handle: Handle, done: dict[int, str]) -> None:
         self.seen.finished.update(done.values())
         if self.it.success == "cumulative":
             # An acknowledgment covers one partition, except in a stream. For a stream's group see docs/scalable-topics.md.

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from . import exclusions
 from .choices import draw_table
-from .model import LANGUAGES, NEIGHBOURS, SITES, Application, Installation, Producer, Subscription
+from .model import LANGUAGES, NEIGHBOURS, SITES, TROUBLES, Application, Installation, Producer, Subscription, Trouble
 from .options import BUILDERS
 from .options.broker import POLICIES, SETTINGS
 
@@ -103,6 +103,14 @@ def can_abandon(app: Application) -> bool:
     return has_chunks and not app.has("scalable", "schema", "encryption") and not any(it.is_exclusive for it in app.producers)
 
 
+def trouble(app: Application) -> Trouble | None:
+    """The misfit's topic is not replicated, so its clients must stay in their region."""
+    random = Random(f"{app.seed}/trouble")
+    it = Trouble(random.choice(list(TROUBLES)), random.choice(["python", "python", "go", "go", "java"]),
+                 random.choice(["Exclusive", "Failover", "Shared", "Key_Shared"]), has_traffic=random.random() < 0.7)
+    return it if random.random() < 0.7 and not app.has("fail_over") else None
+
+
 def application(seed: int, site: str | None = None) -> Application:
     random, shared = Random(f"application/{seed}"), installation(seed, site)
     shapes = ["plain", "plain", "partitioned", "scalable"]
@@ -115,6 +123,7 @@ def application(seed: int, site: str | None = None) -> Application:
         app.actions.append("abandon")
     app.subscriptions = [subscription(app, f"s{number}") for number in range(random.randint(2, 3))]
     app.policies = draw_table(POLICIES, app, f"policies/{seed}")
+    app.trouble = trouble(app)
     return app
 
 

@@ -1,5 +1,6 @@
 """What an application has done and seen. Times are those of one monotonic clock, in the process that directs all drivers."""
 
+import math
 import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -95,6 +96,8 @@ class Consumption:
     dead_letters: list[Delivery] = field(default_factory=list)
     #: The ids that a worker has begun to acknowledge since the subscription last went back to the first message.
     finished: set[str] = field(default_factory=set)
+    #: When each message was last acknowledged.
+    settled_at: dict[str, float] = field(default_factory=dict)
     #: How often a worker has given each message back.
     failures: Counter[str] = field(default_factory=Counter)
     #: For each kind, until when the broker was told to discard it, by a selector or by clearing the backlog.
@@ -107,12 +110,48 @@ class Consumption:
     cleared_at: float = 0
 
 
+@dataclass(frozen=True)
+class Finding:
+    topic: str
+    subscription: str
+    #: The name of the producer or consumer.
+    client: str
+    reason: str
+    state: str
+    sentence: str
+
+
+@dataclass
+class Diagnosis:
+    asked_at: float
+    answered_at: float
+    findings: list[Finding]
+    #: The application had finished its work, with all consumers open.
+    is_last: bool = False
+
+
+@dataclass
+class TroubleCourse:
+    """What has happened on the misfit's topic."""
+
+    sent_at: dict[str, float] = field(default_factory=dict)
+    #: For each subscription, when each message was last acknowledged.
+    settled_at: defaultdict[str, dict[str, float]] = field(default_factory=lambda: defaultdict(dict))
+    #: By when the broker must have named the misfit.
+    due_at: float = math.inf
+    #: Since when a refused misfit has been admitted.
+    cured_at: float = math.inf
+
+
 @dataclass
 class History:
     sent: dict[str, Sent] = field(default_factory=dict)
     subscriptions: defaultdict[str, Consumption] = field(default_factory=lambda: defaultdict(Consumption))
     #: Who got which error from a client library.
     errors: list[tuple[str, str]] = field(default_factory=list)
+    failed_opens: int = 0
+    diagnoses: list[Diagnosis] = field(default_factory=list)
+    trouble: TroubleCourse = field(default_factory=TroubleCourse)
     #: What has ended the application early.
     stalls: list[str] = field(default_factory=list)
     #: The topic's `discardedMessages`; None if the broker does not report them.

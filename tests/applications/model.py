@@ -14,6 +14,27 @@ KINDS = frozenset(range(4))
 #: Stands for the folder of the key files in options.
 KEYS = "$KEYS"
 PUBLIC_KEY, PRIVATE_KEY = f"{KEYS}/public.pem", f"{KEYS}/private.pem"
+#: The name of a client that is stuck or refused on purpose, and of its subscription.
+MISFIT = "misfit"
+#: What can be wrong with it, and the reason that the broker must give.
+TROUBLES = {
+    "silent": "awaiting-acks", "forgetful": "awaiting-acks", "frozen": "no-permits",
+    "name": "refused-busy", "exclusive": "refused-busy", "producer_schema": "refused-schema", "consumer_schema": "refused-schema",
+}
+
+
+@dataclass
+class Trouble:
+    #: A consumer acknowledges nothing (silent) or all but one message (forgetful), or takes none (frozen). The others are refused.
+    kind: str
+    language: str
+    type: str
+    #: Messages keep arriving.
+    has_traffic: bool
+
+    @property
+    def is_stuck(self) -> bool:
+        return not TROUBLES[self.kind].startswith("refused")
 
 
 @dataclass
@@ -36,6 +57,7 @@ class Application:
     #: Names of methods of `Operator`.
     actions: list[str]
     policies: dict[str, Any] = field(default_factory=dict)
+    trouble: Trouble | None = None
     producers: list["Producer"] = field(default_factory=list, repr=False)
     subscriptions: list["Subscription"] = field(default_factory=list, repr=False)
 
@@ -50,6 +72,10 @@ class Application:
     @property
     def topic(self) -> str:
         return f"{'topic' if self.shape == 'scalable' else 'persistent'}://{self.tenant}/main/t"
+
+    @property
+    def trouble_topic(self) -> str:
+        return f"persistent://{self.tenant}/side/trouble"
 
     @property
     def path(self) -> str:

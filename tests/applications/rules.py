@@ -4,7 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from . import backlog
+from . import backlog, diagnosis
 from .exclusions import LOSE_RECEIPTS
 from .history import History, Sent
 from .model import Application, Subscription
@@ -158,4 +158,5 @@ def judge(app: Application, history: History) -> list[str]:
         for rule in (delivery, content, selection, order, deduplication, retries):
             if text := next(rule(history, it), None):
                 found.append(f"{rule.__name__}: {it.name} ({it.language}, {it.type}): {text}")
+    found += [f"diagnosis: {text}" for text in diagnosis.violations(app, history)]
     return found + [f"discards: {text}" for text in discards(app, history)]

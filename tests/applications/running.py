@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from . import backlog, logs, rules
+from . import backlog, logs, rules, troubling
 from .clients import Clients
 from .commanding import Commander
 from .consuming import Team
@@ -23,6 +23,7 @@ class Run:
         self.operator, self.commander = Operator(clients), Commander(clients)
         self.teams = [Team(clients, it) for it in self.app.subscriptions]
         self.senders = [Sender(clients, it) for it in self.app.producers]
+        self.troublemakers = [troubling.Troublemaker(clients, self.app.trouble)] if self.app.trouble else []
         self._sending = asyncio.Event()
 
     async def start(self) -> None:
@@ -43,8 +44,8 @@ class Run:
 
     async def _start(self) -> None:
         await self.operator.prepare()
-        for team in self.teams:
-            await team.prepare()
+        for party in (*self.teams, *self.troublemakers):
+            await party.prepare()
         for team in self.teams:
             for worker in [] if team.it.is_late else team.workers:
                 await worker.open()
@@ -56,6 +57,8 @@ class Run:
         end = time.monotonic() + ACTIVE_SECONDS
         async with asyncio.TaskGroup() as tasks:
             endless = [tasks.create_task(team.read_dead_letters()) for team in self.teams if team.it.retries]
+            endless.append(tasks.create_task(troubling.keep_asking(self.clients)))
+            troubles = [tasks.create_task(it.run()) for it in self.troublemakers]
 
             async def consume(team: Team) -> None:
                 await asyncio.sleep(team.random.uniform(0, ACTIVE_SECONDS / 2) * team.it.is_late)
@@ -72,6 +75,8 @@ class Run:
             self.clients.is_ending = True
             await asyncio.wait(senders)
             await self._drain()
+            await troubling.ask(self.clients, is_last=True)
+            await asyncio.gather(*troubles)
             for task in endless:
                 task.cancel()
 

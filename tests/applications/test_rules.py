@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from . import logs, rules
-from .history import Backlog, Chunk, Delivery, Entry, History, Sent
-from .model import Application, Installation, Producer, Subscription
+from .history import Backlog, Chunk, Delivery, Diagnosis, Entry, Finding, History, Sent
+from .model import MISFIT, Application, Installation, Producer, Subscription, Trouble
 
 TWICE, LEFT = ["deduplication"], ["delivery"]
 
@@ -61,6 +61,48 @@ def test_discards_balance(count, broken):
     case.it.selector, case.seen.waived_until, case.history.discards = "drop", {0: float("inf")}, {"selector": count}
     case.seen.finished.remove(case.got.pop(0).id)
     assert case.broken() == broken
+
+
+def diagnosed(case, at, topic, subscription, client, reason, state="stopped", is_last=False):
+    case.history.diagnoses.append(Diagnosis(at, at, [Finding(topic, subscription, client, reason, state, "")], is_last))
+    return case.broken()
+
+
+@pytest.mark.parametrize(("kind", "at", "client", "reason", "is_named"), [
+    ("silent", 20, MISFIT, "awaiting-acks", True),
+    ("silent", 31, MISFIT, "awaiting-acks", False),
+    ("silent", 20, MISFIT, "no-permits", False),
+    ("silent", 20, "", "awaiting-acks", False),
+    ("name", 20, MISFIT, "refused-busy", True),
+    ("producer_schema", 20, MISFIT, "refused-busy", False),
+])
+def test_a_misfit_is_named_in_time_with_its_cause(kind, at, client, reason, is_named):
+    case = Case()
+    case.app.trouble, case.history.trouble.due_at, case.history.trouble.sent_at = Trouble(kind, "go", "Shared", True), 30, {"0": 0}
+    assert case.broken() == ["diagnosis"]
+    assert diagnosed(case, at, case.app.trouble_topic, MISFIT, client, reason) == ([] if is_named else ["diagnosis"])
+
+
+def test_a_misfit_is_not_reported_after_its_admission():
+    case = Case()
+    case.history.trouble.cured_at = 10
+    assert diagnosed(case, 9, case.app.trouble_topic, "", MISFIT, "refused-busy") == []
+    assert diagnosed(case, 11, case.app.trouble_topic, "", MISFIT, "refused-busy") == ["diagnosis"]
+
+
+@pytest.mark.parametrize(("settled_at", "at", "broken"), [(1, 10, ["diagnosis"]), (9, 10, []), (20, 10, []), (20, 2, ["diagnosis"])])
+def test_only_a_consumer_with_an_old_message_is_blamed(settled_at, at, broken):
+    case = Case()
+    for name, sent in case.history.sent.items():
+        sent.at, case.seen.settled_at[name] = 0.1, settled_at
+    assert diagnosed(case, at, case.app.topic, "s", "c", "awaiting-acks", "waiting") == broken
+
+
+@pytest.mark.parametrize(("reason", "is_last", "broken"), [
+    ("refused-busy", False, []), ("refused-busy", True, ["diagnosis"]), ("refused-not-found", False, ["diagnosis"])])
+def test_a_healthy_client_is_refused_only_while_it_reconnects(reason, is_last, broken):
+    case = Case()
+    assert diagnosed(case, 10, case.app.topic, "", "p", reason, is_last=is_last) == broken
 
 
 def chunked(stored, left, language="java"):
