@@ -48,7 +48,8 @@ def test_skip_and_reset_count_the_messages_of_batches(page, broker, raw, client,
     consumer.close()
     act(page, "Skip s", "This discards 65 messages.", "Skipped 65 messages of s", "The whole backlog")
     act(page, "Skip s", "This discards no message.", "Nothing to skip in s", "The whole backlog")
-    act(page, "Reset s", "This discards no message, and delivers 135 acknowledged messages again.", re.compile("0 messages discarded, 135 messages to be"))
+    act(page, "Reset s", "This discards no message, and delivers 135 acknowledged messages again.",
+        re.compile("0 messages discarded, 135 messages to be"))
     act(page, "Delete s", "This discards 135 messages.", "Deleted s with a backlog of 135 messages")
 
     button(page, "Create subscription").click()
@@ -161,6 +162,7 @@ def test_skip_and_reset_on_a_scalable_topic_with_traffic(page, broker):
     assert (segment, left) == (1, sent[-len(left):])
     skipped = 4 + len(sent) - len(left)
     assert int(re.search(r"\d+", report)[0]) == (pytest.approx(skipped, rel=0.05) if "≈" in report else skipped)
-    act(page, "Reset s", re.compile(f"delivers {skipped} acknowledged messages again"), re.compile(f"{skipped} messages to be delivered again"))
+    act(page, "Reset s", re.compile(f"delivers {skipped} acknowledged messages again"),
+        re.compile(f"{skipped} messages to be delivered again"))
     assert topic.backlog() == {0: [b"a", b"b", b"c"], 1: sent, 2: [b"d"]}
     act(page, "Delete topic", f"This discards {4 + len(sent)} messages.", re.compile(f"with {4 + len(sent)} messages$"), Type="orders")

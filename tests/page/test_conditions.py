@@ -98,7 +98,7 @@ def test_names_and_payloads_stay_text(page, client, look):
     page.keyboard.press("Escape")
     look("names-messages")
     ids.first.click()
-    expect(dialog).to_contain_text("1.1 MiB, of which the first 1.0 MiB are shown€€€")
+    expect(dialog).to_contain_text("1.1 MiB; only the beginning is shown€€€")
 
 
 def test_topics_that_keep_nothing_or_cannot_be_addressed(page, client):

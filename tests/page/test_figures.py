@@ -17,7 +17,7 @@ from controls import column, link, region
 from harness.polling import LIMIT_MS, LIMIT_SECONDS, eventually
 from publishing import admin, make_partitions
 
-FIRST_SEED = int(os.environ.get("VELA_TEST_FIGURES_SEED", 1))
+FIRST_SEED = int(os.environ.get("VELA_TEST_FIGURES_SEED", 9))
 ROUNDS = int(os.environ.get("VELA_TEST_FIGURES_ROUNDS", 1))
 MIB = 1 << 20
 UNITS = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": MIB, "s": 1, "min": 60}
@@ -176,7 +176,8 @@ def await_tiles(page, topics):
     def are_right():
         published, delivered, backlog, stored = (re.sub(r" (msg/s|messages?)$", "", it.strip()) for it in shown())
         figures = figures_of(topics)
-        return (published, delivered) == ("0", "0") and agrees(stored, figures["Stored"]) and agrees(backlog, figures["Backlog"], is_idle(topics))
+        is_quiet = published == delivered == "0"
+        return is_quiet and agrees(stored, figures["Stored"]) and agrees(backlog, figures["Backlog"], is_idle(topics))
 
     eventually(are_right, lambda: (shown(), figures_of(topics)), pause=0.1)
     unacked = re.search(r"((≈\s)?\d+) unacked", region(page, "Backlog").inner_text())[1]
@@ -212,7 +213,8 @@ def check_lists(page, topics):
 
     page.goto("/#/namespaces?tenant=public")
     groups = {name: [it for it in topics if it.name.startswith(name)] for name in ("public/default", "public/functions", "public/other")}
-    await_table(page, [row_of(own, Namespace=name, Topics=len(own)) if own else ({"Topics": 0, "Stored": 0}, ()) for name, own in groups.items()])
+    empty = {"Topics": 0, "Stored": 0}, ()
+    await_table(page, [row_of(own, Namespace=name, Topics=len(own)) if own else empty for name, own in groups.items()])
     page.goto("/#/tenants")
     of_all = figures_of(topics)
     tenant = {"Tenant": "public", "Topics": 6, "Backlog": of_all["Backlog"], "Stored": of_all["Stored"]}
@@ -310,6 +312,19 @@ def test_what_an_exclusive_consumer_holds_is_unacknowledged(page, client):
     expect(region(page, "Backlog")).to_contain_text("1,680 unacked")
     column(page, "Topic").get_by_role("link").click()
     expect(column(page, "Unacked")).to_have_text(["1,680"] * 2)
+
+
+def test_a_finding_has_the_backlog_of_the_table_and_names_the_producer_at_the_quota(page, broker, client):
+    topic = Topic("public/default/orders", 0, [[50] * 24 + [34]], 10, [0], [Subscription("archive", [0], None)])
+    connected = write(broker, client, topic)
+    page.goto("/#/topic?name=orders")
+    expect(column(page, "Backlog")).to_have_text("1,234")
+    expect(region(page, "What is waiting")).to_contain_text(re.compile("backlog of 1,?234 messages"))
+    quota = {"limitSize": 1, "policy": "producer_request_hold"}
+    assert admin(broker, "POST", "/admin/v2/namespaces/public/default/backlogQuota", quota)[0] == 204
+    assert admin(broker, "GET", "/admin/v2/brokers/backlog-quota-check")[0] == 204
+    expect(region(page, "What is waiting").get_by_role("listitem").filter(has_text="Producer to-0")).to_contain_text("quota")
+    del connected
 
 
 def test_a_rate_that_is_not_measured_yet_is_not_zero(page, client):

@@ -57,6 +57,11 @@ export const UNACKED = {
 export function currentBacklog(msgBacklog, row) {
   if (!msgBacklog) return { backlogMessages: 0, backlogAgeMs: 0 };
   if (!row?.msgBacklog) return { backlogMessages: msgBacklog, backlogAgeMs: 0, backlogPrecision: "atLeast" };
+  if (row.backlogPrecision === "atLeast") {
+    // A lower bound cannot be scaled: the entries that the snapshot lacks may be single messages.
+    const batched = msgBacklog >= row.msgBacklog ? row.backlogMessages - row.msgBacklog : 0;
+    return { backlogMessages: msgBacklog + batched, backlogAgeMs: row.backlogAgeMs, backlogPrecision: "atLeast" };
+  }
   const holds = row.msgBacklog === msgBacklog || row.msgBacklog === row.backlogMessages;
   return {
     backlogMessages: Math.round((msgBacklog * row.backlogMessages) / row.msgBacklog),

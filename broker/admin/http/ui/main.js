@@ -172,11 +172,13 @@ async function refresh() {
 }
 
 async function deny(error) {
+  const { role } = access;
   clearPage();
   report(error.message);
   drawAccount(true);
   askForCredentials();
-  // The credentials may be valid, and allow other views. If they are not, the bar stays empty.
+  if (!role) return;
+  // The credentials may still be valid, and allow other views. If they are not, the bar stays empty.
   await loadAccess((loading = new AbortController()).signal).catch(() => {});
   drawBar();
   drawAccount(true);

@@ -329,20 +329,7 @@ async fn list(
     let idle: Vec<&DashboardStatsRow> = idle.filter(|row| is_wanted(row.namespace())).collect();
     let all = [topics.as_slice(), &idle].concat();
     match params.get("group") {
-        None => {
-            let mut totals = DashboardStatsRow::default();
-            all.iter().for_each(|row| totals.add(row));
-            let (mut totals, parts) = (totals.json(), &snapshot.idle_parts);
-            let parts: u64 = topics.iter().map(|row| parts.of(&row.name)).sum();
-            set(&mut totals, "idleParts", parts);
-            let mut page = selection.page(topics, snapshot);
-            page.insert("totals".to_owned(), totals);
-            page.insert(
-                "idle".to_owned(),
-                idle.iter().map(|row| row.topics).sum::<u64>().into(),
-            );
-            Ok(page)
-        }
+        None => Ok(topic_page(snapshot, selection, topics, &idle)),
         Some("idle") => idle_names::page(api, &idle, &snapshot.topics, &selection.search).await,
         Some("namespace") => {
             let names = api.store.names(&Table::Namespace.key(prefix)).await?;
@@ -384,6 +371,25 @@ async fn list(
             "group must be tenant, namespace, subscription or idle, or be left out",
         )),
     }
+}
+
+/// Returns one page of `topics`, with totals that include the `idle` sums.
+fn topic_page(
+    snapshot: &DashboardSnapshot,
+    selection: &DashboardListQuery,
+    topics: Vec<&DashboardStatsRow>,
+    idle: &[&DashboardStatsRow],
+) -> Map<String, Value> {
+    let mut totals = DashboardStatsRow::default();
+    topics.iter().chain(idle).for_each(|row| totals.add(row));
+    let (mut totals, parts) = (totals.json(), &snapshot.idle_parts);
+    let parts: u64 = topics.iter().map(|row| parts.of(&row.name)).sum();
+    set(&mut totals, "idleParts", parts);
+    let mut page = selection.page(topics, snapshot);
+    page.insert("totals".to_owned(), totals);
+    let idle: u64 = idle.iter().map(|row| row.topics).sum();
+    page.insert("idle".to_owned(), idle.into());
+    page
 }
 
 /// Returns the snapshot that all web UI viewers share, rebuilding it if necessary. The work runs in
