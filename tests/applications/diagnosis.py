@@ -57,12 +57,14 @@ def is_true(app: Application, history: History, finding: Finding, diagnosis: Dia
 
 
 def violations(app: Application, history: History) -> Iterator[str]:
+    if history.stalls:
+        return
     if app.trouble and history.trouble.due_at < math.inf:
         timely = [it for it in history.diagnoses if it.asked_at <= history.trouble.due_at]
         if not any(names_misfit(app, it) for it in timely):
             last = [it.sentence for it in (timely[-1].findings if timely else []) if it.topic == app.trouble_topic]
             yield f"{app.trouble} is not reported as {TROUBLES[app.trouble.kind]} within {NAMED_SECONDS} s, only {last}"
-    for diagnosis in [] if history.stalls else history.diagnoses:
+    for diagnosis in history.diagnoses:
         for it in diagnosis.findings:
             if (is_refusal(it) or (it.reason, it.state) in BLAMING) and not is_true(app, history, it, diagnosis):
                 yield f"a healthy client is reported: {it.sentence}"

@@ -40,7 +40,10 @@ class Run:
         try:
             await step
         except* (Stuck, Failed) as errors:
-            self.history.stalls.append(str(errors.exceptions[0]))
+            first: BaseException = errors
+            while isinstance(first, BaseExceptionGroup):
+                first = first.exceptions[0]
+            self.history.stalls.append(str(first))
 
     async def _start(self) -> None:
         await self.operator.prepare()
