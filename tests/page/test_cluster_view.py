@@ -126,6 +126,8 @@ class TestOutages:
     def test_an_outage_of_etcd_is_not_blamed_on_the_bucket(self, page, cluster, look):
         page.goto("/#/cluster")
         expect(region(page, "Bucket")).to_contain_text("3 of 3 brokers")
+        # A change that the next restore point must store.
+        cluster.brokers[0].call("PUT", "/admin/v2/namespaces/public/written")
         cluster.etcd.members[0].kill()
         waiting = region(page, "What is waiting")
         expect(waiting).to_contain_text("restore points")

@@ -298,7 +298,16 @@ def test_the_disk_shows_idle_topics_and_partitions_with_their_whole_size(page, b
     expect(column(page, "Stored")).to_have_text(["≥ 2.0 MiB"])
     expect(page.get_by_text("Not listed: 2 idle topics")).to_be_visible()
     look("topics-idle")
-    del connected
+
+    # A topic whose partitions are all idle is on no first page of the list by size.
+    for number in range(50):
+        make_partitions(broker, f"persistent://public/default/a{number}", 1)
+    _, producers = connected[1]
+    producers[1].close()
+    expect(page.get_by_text("1–50 of 51")).to_be_visible()
+    link(page, "Disk").click()
+    expect(column(largest, "In backlogs")).to_have_text(["?", "?"])
+    expect(column(largest, "Stored")).to_have_text(["8.0 MiB", "6.0 MiB"])
 
 
 def test_what_an_exclusive_consumer_holds_is_unacknowledged(page, client):

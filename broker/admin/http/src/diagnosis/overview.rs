@@ -190,8 +190,7 @@ pub(super) async fn of_broker(api: ApiState, params: QueryParams) -> ApiResult {
     let snapshot = shared_snapshot(&api).await?;
     let mut page = list(&api, &snapshot, "", &params, &selection).await?;
     if params.flag("withIdle") {
-        let loaded = &snapshot.survey.partitions;
-        let largest = idle_parts::largest(&api, loaded, &snapshot.topics, ROWS).await?;
+        let largest = idle_parts::largest(&api, &snapshot, ROWS).await?;
         page.insert("largestIdle".to_owned(), largest);
     }
     page.insert("broker".to_owned(), snapshot.broker.clone());

@@ -7,7 +7,7 @@ use super::super::rows::DashboardStatsRow;
 use super::super::scalable::SCHEME;
 use super::super::scan_findings;
 use super::super::survey::DashboardRowSet;
-use super::ScalableLayouts;
+use super::{DashboardSnapshot, ScalableLayouts};
 use crate::ApiState;
 use crate::response::ApiError;
 use serde_json::{Value, json};
@@ -110,16 +110,15 @@ fn has_row(sorted: &[DashboardStatsRow], name: &TopicName) -> bool {
 }
 
 /// Returns the topics of this broker that store the most in idle partitions, or are idle as a whole.
-/// Each has those bytes, the number of those partitions, and its row among the sorted `topics`, if
-/// any. `loaded` has the sorted rows of all loaded partitions.
+/// Each has those bytes, the number of those partitions, and its row in the snapshot, if any.
 ///
 /// Like `vela why --disk`, this visits every idle topic, and omits those below 1 MiB.
 pub(super) async fn largest(
     api: &ApiState,
-    loaded: &[DashboardStatsRow],
-    topics: &[DashboardStatsRow],
+    snapshot: &DashboardSnapshot,
     most: usize,
 ) -> Result<Value, ApiError> {
+    let (loaded, topics) = (&snapshot.survey.partitions, &snapshot.topics);
     let filter = DiagnosisFilter {
         keepers: true,
         ..DiagnosisFilter::default()
@@ -161,7 +160,7 @@ pub(super) async fn largest(
         let row = topics.binary_search_by(|it| (*it.name).cmp(&name)).ok();
         let row = row
             .and_then(|it| topics.get(it))
-            .map(DashboardStatsRow::json);
+            .map(|it| snapshot.json(it));
         json!({ "name": name, "storageSize": bytes, "parts": parts, "loaded": row })
     });
     Ok(rows.collect())
