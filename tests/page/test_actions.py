@@ -130,6 +130,7 @@ def test_a_count_refuses_what_is_no_move(broker):
         assert admin(broker, "GET", f"{path}/countMessages")[0] == 404
 
 
+@pytest.mark.long
 def test_skip_and_reset_on_a_scalable_topic_with_traffic(page, broker):
     topic = ScalableTopic(broker, "orders").create(2, ["s", "archive"])
     topic.publish(0, b"a", b"b", b"c")

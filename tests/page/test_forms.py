@@ -1,5 +1,6 @@
 """What people type into the page's forms, and where its dialogs and tabs leave them."""
 
+import pytest
 from playwright.sync_api import expect
 
 from controls import button, column, confirm, link, region
@@ -21,6 +22,7 @@ def submit(page, opener, verb, refusal=None, **fields):
     return page.keyboard.press("Escape")
 
 
+@pytest.mark.long
 def test_names_are_trimmed_and_a_refused_name_gets_the_rule(page, broker):
     def stored(path):
         return admin(broker, "GET", f"/admin/v2/{path}")[1]
@@ -57,6 +59,7 @@ def test_names_are_trimmed_and_a_refused_name_gets_the_rule(page, broker):
     assert stored("tenants/shop")["adminRoles"] == ["CN=a, O=b"], "a stored role keeps its comma"
 
 
+@pytest.mark.long
 def test_sizes_are_typed_with_units(page, broker, look):
     namespace = "/admin/v2/namespaces/public/default"
     page.goto("/#/namespace?name=public/default&tab=policies")
@@ -75,6 +78,7 @@ def test_sizes_are_typed_with_units(page, broker, look):
     look("quota")
 
 
+@pytest.mark.long
 def test_back_closes_dialogs_and_no_tab_shows_a_deleted_topic(page, broker):
     assert admin(broker, "PUT", admin_path(ORDERS))[0] == 204
     for tab, opener in ("Overview", "Delete topic"), ("Policies", "Change Retention"):

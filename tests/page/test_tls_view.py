@@ -29,6 +29,7 @@ def context_options(broker):
     return {"base_url": broker.admin_tls, "ignore_https_errors": True}
 
 
+@pytest.mark.long
 def test_a_token_of_the_issuer_is_used_over_tls_until_it_expires(page, issuer):
     dialog = page.get_by_role("dialog")
     page.clock.install()
