@@ -100,6 +100,25 @@ def test_a_client_that_is_admitted_later_is_not_reported(broker, make_raw, raw, 
     assert "refused" not in str([it["reason"] for it in findings(broker, topic)])
 
 
+def test_a_refusal_does_not_return_with_its_shard(make_broker, topic):
+    broker = make_broker(cores=2, arguments=["--shards=1"]).start()
+
+    def move(core):
+        eventually(lambda: admin(broker, "POST", f"/admin/v2/brokers/shards/0/core/{core}")[0] < 300)
+
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        move(1)
+        raw.producer(topic, schema=TEXT)
+        raw.request("CLOSE_PRODUCER", producer_id=1)
+        refuse(raw, "PRODUCER", topic, producer_name="p", schema=NUMBER)
+        eventually(lambda: findings(broker, topic))
+        move(0)
+        raw.producer(topic, producer_name="p", schema=TEXT)
+        move(1)
+        assert not findings(broker, topic)
+
+
 def test_a_refused_message_is_listed_but_a_probe_is_not(broker, raw, topic):
     raw.request("PARTITIONED_METADATA", "PARTITIONED_METADATA_RESPONSE", topic=topic, metadata_auto_creation_enabled=False)
     raw.producer(topic, producer_name="p")

@@ -112,6 +112,7 @@ impl Engine {
     pub fn attach(&mut self, parts: ShardParts, now: Now) {
         let shard = parts.number();
         self.host.attach(&mut self.cx, parts, now);
+        (self.cx.refusals).forget_shard(shard, self.cx.routing.shards());
         self.cx.routing.arrive(shard);
         self.cx.announce_shards();
     }

@@ -68,6 +68,12 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Whether only the topic's admission of the client shows that the cause is gone.
+    pub(crate) fn awaits_admission(&self) -> bool {
+        use RefusedRequest::{Consumer, Producer};
+        matches!(self.who.request, Producer | Consumer) && !self.lacked_permission
+    }
+
     fn is_recent(&self, now: Now) -> bool {
         now.ms.saturating_sub(self.last_ms) < RECENT_MS
     }
@@ -169,6 +175,13 @@ impl RefusalLog {
                     && it.topic.as_ref().is_some_and(names)
                     && host(&who.address) == host(address))
         });
+    }
+
+    /// Forgets the refusals for a shard that returns to this core, because its topics may have
+    /// admitted those clients elsewhere.
+    pub(crate) fn forget_shard(&mut self, shard: u32, shards: u32) {
+        let is_in = |topic: &TopicName| topic.shard(shards) == shard;
+        (self.recent).retain(|it| !(it.awaits_admission() && it.topic.as_ref().is_some_and(is_in)));
     }
 
     pub(crate) fn recent(&self, now: Now) -> impl Iterator<Item = &Refusal> {

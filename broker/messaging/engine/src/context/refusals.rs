@@ -5,7 +5,7 @@ use vela_proto::ServerError;
 use super::EngineContext;
 use crate::access::authorization::{Authorizer, ProtectedResource};
 use crate::access::refusals::{Applicant, Refusal};
-use crate::admin::diagnosis::{RefusalKind, RefusedRequest};
+use crate::admin::diagnosis::RefusalKind;
 use crate::base::error_code;
 use crate::message::CpuCoreMessage;
 use crate::name::TopicName;
@@ -106,10 +106,7 @@ impl Refusal {
             let route = cx.routing.route(it);
             route.core == cx.core && cx.route_for_new_client(it) == route
         };
-        let opens = matches!(
-            self.who.request,
-            RefusedRequest::Producer | RefusedRequest::Consumer
-        );
-        self.existence == existence(cx, topic) && (!opens || topic.is_none_or(is_here))
+        self.existence == existence(cx, topic)
+            && (!self.awaits_admission() || topic.is_none_or(is_here))
     }
 }
