@@ -47,8 +47,10 @@ class Run:
 
     async def _start(self) -> None:
         await self.operator.prepare()
-        for party in (*self.teams, *self.troublemakers):
-            await party.prepare()
+        for team in self.teams:
+            await team.prepare()
+        for troublemaker in self.troublemakers:
+            await troublemaker.prepare()
         for team in self.teams:
             for worker in [] if team.it.is_late else team.workers:
                 await worker.open()
