@@ -7,7 +7,7 @@ use super::value::CliPayloadSchema;
 use super::{CliExitError, InterruptListener, connect};
 use crate::message::Message;
 use crate::topic::SCALABLE;
-use crate::{Consumer, Reader, StartPosition, SubscriptionType};
+use crate::{Client, Consumer, Reader, StartPosition, SubscriptionType};
 use bytes::Bytes;
 use std::future::Future;
 use std::io::{BufWriter, Stdout, Write as _};
@@ -64,7 +64,7 @@ pub(super) async fn consume(
     let ended = receive(
         connection,
         &arguments.receive,
-        printer,
+        (printer, &client),
         interrupt,
         &mut &consumer,
         (!arguments.no_ack).then_some(&consumer),
@@ -132,7 +132,7 @@ pub(super) async fn read(
     let ended = receive(
         connection,
         &arguments.receive,
-        printer,
+        (printer, &client),
         interrupt,
         &mut source,
         None,
@@ -173,7 +173,7 @@ impl CliMessageSource for ReaderMessageSource {
 async fn receive(
     connection: &Connection,
     arguments: &Receive,
-    printer: MessagePrinter,
+    (printer, client): (MessagePrinter, &Client),
     interrupt: InterruptListener,
     source: &mut impl CliMessageSource,
     acknowledger: Option<&Consumer<Bytes>>,
@@ -181,6 +181,7 @@ async fn receive(
 ) -> Result<(), CliExitError> {
     let mut receiving = CliReceiveLoop {
         printer,
+        client,
         arguments,
         interrupt,
         out: AckingMessagePrinter {
@@ -230,6 +231,7 @@ impl AckingMessagePrinter<'_> {
 }
 
 struct CliReceiveLoop<'a> {
+    client: &'a Client,
     printer: MessagePrinter,
     arguments: &'a Receive,
     interrupt: InterruptListener,
@@ -253,6 +255,7 @@ impl CliReceiveLoop<'_> {
             };
             let bytes = message.payload().len();
             if !self.arguments.hide_content {
+                self.printer.prepare(self.client, &message).await;
                 self.printer.show(&mut self.out.writer, &message)?;
             }
             self.out.hold(message).await?;

@@ -3,6 +3,7 @@
 use super::args::{Connection, Output, Receive};
 use super::topic_schema::WriterSchemas;
 use super::value::CliPayloadSchema;
+use crate::Client;
 use crate::message::Message;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -40,6 +41,13 @@ impl MessagePrinter {
                 CliPayloadSchema::Writers(schemas) => Some(schemas.clone()),
                 _ => None,
             },
+        }
+    }
+
+    /// Fetches the schema that [`Self::show`] needs for a message, unless the consumer has.
+    pub(super) async fn prepare(&self, client: &Client, message: &Message<Bytes>) {
+        if let Some(schemas) = &self.schemas {
+            schemas.prepare(client, message.raw()).await;
         }
     }
 

@@ -15,6 +15,10 @@ fn parse(info: &SchemaInfo) -> std::result::Result<PayloadSchema, String> {
     PayloadSchema::from_wire(&info.to_proto(), &mut |_| true)
 }
 
+fn version_of(message: &ReceivedMessage) -> &[u8] {
+    message.schema_version().map_or(&[], |it| it)
+}
+
 /// The schemas with which the received messages were written, by topic and version.
 #[derive(Default)]
 pub(super) struct WriterSchemas(Mutex<BTreeMap<String, BTreeMap<Vec<u8>, ParsedSchema>>>);
@@ -35,14 +39,26 @@ impl WriterSchemas {
         versions.insert(version.to_vec(), Arc::new(parse(writer)));
     }
 
-    /// Decodes a message whose key has the bytes `key`. Returns `None` if it names no schema.
+    /// A message that names no version is decoded with its topic's latest schema, which is kept under
+    /// the empty version. Without one, or without the permission to read it, the message stays bytes.
+    pub(super) async fn prepare(&self, client: &Client, message: &ReceivedMessage) {
+        let topic = &*message.topic;
+        if version_of(message).is_empty() && self.get(topic, &[]).is_none() {
+            let latest = client.schema(topic, None).await.map(|(info, _)| info);
+            let none = |_| SchemaInfo::plain("", SchemaType::None);
+            self.learn(topic, &[], &latest.unwrap_or_else(none));
+        }
+    }
+
+    /// Decodes a message whose key has the bytes `key`. Returns `None` if it has no schema.
     pub(super) fn decode<'a>(
         &self,
         message: &'a ReceivedMessage,
         key: Option<&'a [u8]>,
     ) -> Option<DecodedMessage<'a>> {
-        let version = message.schema_version().filter(|it| !it.is_empty())?;
+        let version = version_of(message);
         let problem = match self.get(&message.topic, version).as_deref() {
+            Some(Ok(schema)) if schema.is_plain() => return None,
             Some(Ok(schema)) => {
                 let payload = Some(&message.payload[..]).filter(|_| !message.is_null());
                 return Some(schema.decode(key, payload, &mut |_| true));
@@ -94,7 +110,10 @@ impl LatestSchema {
         };
         let text =
             text.map_err(|error| Error::Schema(format!("the value is not text: {error}")))?;
-        (self.parsed.encode(key, &text, Notation::Shown)).map_err(Error::Schema)
+        (self
+            .parsed
+            .encode(key, &text, Notation::Shown, &mut |_| true))
+        .map_err(Error::Schema)
     }
 
     /// With a `KEY_VALUE` schema, the message's key becomes the key of the pair.

@@ -1,9 +1,10 @@
-//! Bounds the memory and the work of decoding. The size of the input is no bound: in Avro, a few
+//! Bounds the memory and the work of decoding and encoding. The size of the input is no bound: in Avro, a few
 //! bytes can stand for any number of nulls.
 
 use std::io;
 
 use serde::Serialize;
+use serde_json::ser::{CompactFormatter, Formatter, Serializer};
 
 use crate::ReserveMemory;
 
@@ -17,23 +18,35 @@ const SMALL_MESSAGE_BYTES: usize = 256 << 10;
 /// Maximum memory of a parsed schema, in bytes. Messages of a larger one are shown as they are
 /// stored.
 const SCHEMA_BYTES_MAX: usize = 64 << 20;
+/// Maximum work for one message or schema, in steps that each take about as long as reading a byte.
+/// A message that needs more is shown as it is stored, or is refused.
+const STEPS_MAX: usize = 32 << 20;
 /// Maximum nesting of a value. A deeper message is shown as it is stored.
 pub(crate) const DEPTH_MAX: usize = 100;
 
 pub(crate) const TOO_SHORT: &str = "it ends too early";
 pub(crate) const TOO_DEEP: &str = "its values are nested too deeply";
 
-pub(crate) struct DecodeBudget<'a> {
+pub(crate) struct Budget<'a> {
     spent: usize,
     limit: usize,
     reserved: usize,
+    steps: usize,
     reserve: ReserveMemory<'a>,
 }
 
-impl<'a> DecodeBudget<'a> {
+impl<'a> Budget<'a> {
     pub(crate) fn for_message(size: usize, reserve: ReserveMemory<'a>) -> Self {
-        let limit = SMALL_MESSAGE_BYTES + size.saturating_mul(EXPANSION_MAX);
-        Self::new(limit.min(MESSAGE_BYTES_MAX), reserve)
+        Self::new(Self::expanded(size).min(MESSAGE_BYTES_MAX), reserve)
+    }
+
+    /// The budget for encoding a text, whose size its source has already limited.
+    pub(crate) fn for_text(size: usize, reserve: ReserveMemory<'a>) -> Self {
+        Self::new(Self::expanded(size).max(MESSAGE_BYTES_MAX), reserve)
+    }
+
+    fn expanded(size: usize) -> usize {
+        SMALL_MESSAGE_BYTES + size.saturating_mul(EXPANSION_MAX)
     }
 
     pub(crate) fn for_schema(reserve: ReserveMemory<'a>) -> Self {
@@ -45,8 +58,23 @@ impl<'a> DecodeBudget<'a> {
             spent: 0,
             limit,
             reserved: 0,
+            steps: 0,
             reserve,
         }
+    }
+
+    /// Charges work that takes no memory.
+    pub(crate) fn work(&mut self, steps: usize) -> Result<(), String> {
+        self.steps = self.steps.saturating_add(steps);
+        match self.steps <= STEPS_MAX {
+            true => Ok(()),
+            false => Err("it takes too much work".into()),
+        }
+    }
+
+    /// Charges the tree that parsing a JSON text builds.
+    pub(crate) fn spend_on_tree(&mut self, json: &str) -> Result<(), String> {
+        self.spend(vela_base::json_tree(json.as_bytes()) as usize)
     }
 
     pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), String> {
@@ -67,11 +95,11 @@ impl<'a> DecodeBudget<'a> {
 /// Text whose growth is charged to a budget.
 pub(crate) struct ChargedText<'a, 'b> {
     text: Vec<u8>,
-    pub(crate) budget: &'a mut DecodeBudget<'b>,
+    pub(crate) budget: &'a mut Budget<'b>,
 }
 
 impl<'a, 'b> ChargedText<'a, 'b> {
-    pub(crate) fn new(budget: &'a mut DecodeBudget<'b>) -> Self {
+    pub(crate) fn new(budget: &'a mut Budget<'b>) -> Self {
         let text = Vec::new();
         Self { text, budget }
     }
@@ -84,7 +112,13 @@ impl<'a, 'b> ChargedText<'a, 'b> {
     }
 
     pub(crate) fn push_json(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), String> {
-        serde_json::to_writer(self, value).map_err(|error| error.to_string())
+        value
+            .serialize(&mut self.serializer())
+            .map_err(|error| error.to_string())
+    }
+
+    pub(crate) fn serializer(&mut self) -> Serializer<&mut Self, ExactFloats> {
+        Serializer::with_formatter(self, ExactFloats)
     }
 
     /// Adds bytes as a JSON string of hexadecimal digits.
@@ -107,5 +141,18 @@ impl io::Write for ChargedText<'_, '_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// JSON readers take a float for a double first. The shortest digits of two floats do not survive
+/// that: one rounds to its neighbour, and the largest exceeds the range.
+pub(crate) struct ExactFloats;
+
+impl Formatter for ExactFloats {
+    fn write_f32<W: io::Write + ?Sized>(&mut self, out: &mut W, value: f32) -> io::Result<()> {
+        match [7.038531e-26, f32::MAX].contains(&value.abs()) {
+            true => CompactFormatter.write_f64(out, value.into()),
+            false => CompactFormatter.write_f32(out, value),
+        }
     }
 }

@@ -21,7 +21,7 @@ use std::borrow::Cow;
 use bytes::{Buf, BufMut};
 use vela_schema::{Schema, SchemaType};
 
-use self::budget::DecodeBudget;
+use self::budget::Budget;
 use self::value::ValueSchema;
 
 pub use self::fields::{Difference, Field, differences};
@@ -95,7 +95,7 @@ impl PayloadSchema {
     /// # Errors
     /// The definition is invalid or too large, or the memory was refused.
     pub fn parse(schema: &Schema, reserve: ReserveMemory<'_>) -> Result<Self, String> {
-        let budget = &mut DecodeBudget::for_schema(reserve);
+        let budget = &mut Budget::for_schema(reserve);
         if schema.kind != SchemaType::KeyValue {
             let value = ValueSchema::parse(schema, budget)?;
             return Ok(Self { value, key: None });
@@ -108,6 +108,11 @@ impl PayloadSchema {
             }),
             value: ValueSchema::parse(&value, budget)?,
         })
+    }
+
+    /// Returns whether the schema says nothing about the bytes.
+    pub fn is_plain(&self) -> bool {
+        self.key.is_none() && self.value.kind == SchemaType::None
     }
 
     /// Returns whether the schema encodes the message's key too.
@@ -129,7 +134,7 @@ impl PayloadSchema {
         reserve: ReserveMemory<'_>,
     ) -> DecodedMessage<'a> {
         let size = [key, payload].into_iter().flatten().map(<[u8]>::len).sum();
-        let decoded = self.try_decode(key, payload, &mut DecodeBudget::for_message(size, reserve));
+        let decoded = self.try_decode(key, payload, &mut Budget::for_message(size, reserve));
         decoded.unwrap_or_else(|error| DecodedMessage {
             key: key.and_then(primitive::printable).map(Cow::from),
             value: payload.and_then(primitive::printable).map(Cow::from),
@@ -142,7 +147,7 @@ impl PayloadSchema {
         &self,
         mut key: Option<&'a [u8]>,
         mut value: Option<&'a [u8]>,
-        budget: &mut DecodeBudget<'_>,
+        budget: &mut Budget<'_>,
     ) -> Result<DecodedMessage<'a>, String> {
         if let (Some(mut pair), Some(false)) = (value, self.key.as_ref().map(|it| it.is_separated))
         {
@@ -173,20 +178,25 @@ impl PayloadSchema {
     /// Encodes a message. Only a schema that [has a key](Self::has_key) uses `key`.
     ///
     /// # Errors
-    /// The value or the key does not fit the schema. The text names the field.
+    /// The value or the key does not fit the schema, and the text names the field; or the memory was
+    /// refused.
     pub fn encode(
         &self,
         key: Option<&str>,
         value: &str,
         notation: Notation,
+        reserve: ReserveMemory<'_>,
     ) -> Result<EncodedMessage, String> {
+        let budget = &mut Budget::for_text(value.len(), reserve);
         let unfit = |what: &str, error| format!("The {what} does not fit the schema: {error}");
-        let value = self.value.encode(value, notation);
+        let value = self.value.encode(value, notation, budget);
         let payload = value.map_err(|error| unfit("payload", error))?;
         let Some(own) = &self.key else {
             return Ok(EncodedMessage { payload, key: None });
         };
-        let key = key.map(|it| own.schema.encode(it, notation)).transpose();
+        let key = key
+            .map(|it| own.schema.encode(it, notation, budget))
+            .transpose();
         let key = key.map_err(|error| unfit("key", error))?;
         if own.is_separated {
             return Ok(EncodedMessage { payload, key });

@@ -38,7 +38,7 @@ fn shown(schema: &PayloadSchema, payload: &[u8]) -> Result<String, String> {
 }
 
 fn encoded(schema: &PayloadSchema, text: &str) -> Result<Vec<u8>, String> {
-    (schema.encode(None, text, Notation::Shown)).map(|it| it.payload)
+    (schema.encode(None, text, Notation::Shown, &mut |_| true)).map(|it| it.payload)
 }
 
 fn avro_types() -> Vec<Value> {
@@ -52,8 +52,8 @@ fn avro_types() -> Vec<Value> {
         logical("long", "timestamp-millis"),
         logical("long", "timestamp-micros"),
         logical("long", "timestamp-nanos"),
-        json!({"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 3}),
-        json!({"type": "fixed", "name": "F", "size": 4, "logicalType": "decimal", "precision": 9}),
+        json!({"type": "bytes", "logicalType": "decimal", "precision": 30, "scale": 3}),
+        json!({"type": "fixed", "name": "F", "size": 4, "logicalType": "decimal", "precision": 10}),
         json!(["null", "int", "long", "string", "bytes", "float", "double"]),
         json!(["null", {"type": "map", "values": "boolean"}]),
         json!(["null", inner]),
@@ -81,13 +81,18 @@ fn message(name: &str, field: Vec<FieldDescriptorProto>) -> DescriptorProto {
 
 /// A schema in the package of the well-known types, whose root is the first message.
 fn native(messages: Vec<DescriptorProto>) -> Schema {
+    importing(messages, 0)
+}
+
+/// The same, with further files that publicly import themselves and each other.
+fn importing(messages: Vec<DescriptorProto>, files: i32) -> Schema {
     let root = format!("google.protobuf.{}", messages[0].name());
     let symbol = EnumValueDescriptorProto {
         name: Some("A".into()),
         number: Some(0),
         options: None,
     };
-    let file = vec![FileDescriptorProto {
+    let mut file = vec![FileDescriptorProto {
         name: Some("a.proto".into()),
         package: Some("google.protobuf".into()),
         message_type: messages,
@@ -98,6 +103,13 @@ fn native(messages: Vec<DescriptorProto>) -> Schema {
         }],
         ..Default::default()
     }];
+    file.extend((0..files).map(|own| FileDescriptorProto {
+        name: Some(format!("{own}.proto")),
+        dependency: (0..files).map(|it| format!("{it}.proto")).collect(),
+        public_dependency: (0..files).collect(),
+        syntax: Some("editions".into()),
+        ..Default::default()
+    }));
     let set = BASE64_STANDARD.encode(FileDescriptorSet { file }.encode_to_vec());
     let definition = json!({
         "fileDescriptorSet": set, "rootMessageTypeName": root, "rootFileDescriptorName": "a.proto",
@@ -179,7 +191,7 @@ proptest! {
 
     #[test]
     fn floats_keep_their_bits(single: f32, double: f64) {
-        for single in [single, 7.038531e-26, 123456.78, f32::INFINITY] {
+        for single in [single, 7.038531e-26, 123456.78, f32::MAX, f32::INFINITY] {
             let (schema, bytes) = (avro_of(json!("float")), single.to_le_bytes());
             prop_assert_eq!(encoded(&schema, &shown(&schema, &bytes).unwrap()).unwrap(), bytes);
         }
@@ -192,11 +204,11 @@ proptest! {
         all in vec(vec(odd_message(), 4), 4),
         payloads in vec(wire_bytes(), 16),
     ) {
-        for mut messages in all {
+        for (mut messages, files) in all.into_iter().zip(0..) {
             for (message, name) in messages.iter_mut().zip(MESSAGE_NAMES) {
                 message.name = Some(name.into());
             }
-            let Ok(schema) = PayloadSchema::parse(&native(messages), &mut |_| true) else { continue };
+            let Ok(schema) = PayloadSchema::parse(&importing(messages, files), &mut |_| true) else { continue };
             prop_assert!(schema.fields().is_some());
             let texts = payloads.iter().filter_map(|it| shown(&schema, it).ok());
             let typed = [r#"{"f1":{"1":1},"f2":{"a":{}}}"#, r#"{"f1":[1],"f2":[{}]}"#];
@@ -309,4 +321,73 @@ fn a_type_that_doubles_at_each_level_is_not_listed() {
     }
     let schema = avro_of(nested);
     assert!(schema.fields().is_none() && schema.sample().is_none());
+}
+
+#[test]
+fn files_may_import_each_other() {
+    let root = message("M", vec![field("level", 1, Type::Float, None)]);
+    let (schema, payload) = (parse(&importing(vec![root], 40)), b"\x0d\xff\xff\x7f\x7f");
+    assert_eq!(
+        encoded(&schema, &shown(&schema, payload).unwrap()).unwrap(),
+        payload
+    );
+}
+
+#[test]
+fn a_long_name_is_refused_before_it_is_copied() {
+    let long = message("M", vec![field(&"f".repeat(513), 1, Type::Bool, None)]);
+    let error = PayloadSchema::parse(&native(vec![long]), &mut |_| true)
+        .err()
+        .unwrap();
+    assert!(error.ends_with("more than 512 bytes"), "{error}");
+}
+
+#[test]
+fn nested_groups_are_not_read_without_end() {
+    let inner = [&[10, 0xa0, 0x8d, 0x06][..], &[0; 100_000]].concat();
+    let groups = [vec![11; 90], inner, vec![12; 90]].concat();
+    let error = shown(&parse(&native(vec![message("M", Vec::new())])), &groups).unwrap_err();
+    assert!(error.ends_with("too much work"), "{error}");
+}
+
+#[test]
+fn encoding_reserves_the_names_that_it_adds() {
+    let name = "N".repeat(4000);
+    let schema = avro_of(json!({"type": "array", "items": ["null", record(&name, &[])]}));
+    let (text, mut reserved) = (format!(r#"{{"v":[{}{{}}]}}"#, "{},".repeat(999)), 0);
+    let mut reserve = |bytes| {
+        reserved = bytes;
+        true
+    };
+    schema
+        .encode(None, &text, Notation::Shown, &mut reserve)
+        .unwrap();
+    assert!(reserved > 1000 * name.len());
+}
+
+#[test]
+fn a_typed_value_is_stored_as_meant_or_refused() {
+    let price = json!({"type": "bytes", "logicalType": "decimal", "precision": 4, "scale": 2});
+    let fields = json!([
+        {"name": "price", "type": price, "default": "1"},
+        {"name": "ratio", "type": "float"},
+    ]);
+    let definition = json!({"type": "record", "name": "R", "fields": fields});
+    let avro = parse(&schema(SchemaType::Avro, &definition));
+    let stored = encoded(&avro, r#"{"ratio":1}"#).unwrap();
+    assert_eq!(
+        shown(&avro, &stored).unwrap(),
+        r#"{"price":"0.49","ratio":1.0}"#
+    );
+    let json = parse(&schema(SchemaType::Json, &definition));
+    for (schema, text, reason) in [
+        (&avro, r#"{"ratio":1e300}"#, "too large for a float"),
+        (&avro, r#"{"ratio":1,"price":"100"}"#, "more than 4 digits"),
+        (&json, r#"{"ratios":1}"#, "the field ratio is missing"),
+    ] {
+        assert!(
+            encoded(schema, text).unwrap_err().ends_with(reason),
+            "{text}"
+        );
+    }
 }

@@ -6,7 +6,7 @@ use encoding_rs::{Encoding, UTF_8};
 use vela_schema::avro::ParsedAvroSchema;
 use vela_schema::{Schema, SchemaType};
 
-use crate::budget::DecodeBudget;
+use crate::budget::Budget;
 use crate::fields::FieldList;
 use crate::primitive::{self, parsed};
 use crate::protobuf::ProtobufSchema;
@@ -34,7 +34,7 @@ impl Default for ValueSchema {
 }
 
 impl ValueSchema {
-    pub(crate) fn parse(schema: &Schema, budget: &mut DecodeBudget<'_>) -> Result<Self, String> {
+    pub(crate) fn parse(schema: &Schema, budget: &mut Budget<'_>) -> Result<Self, String> {
         budget.spend(schema.parsed_size() as usize)?;
         let avro = || ParsedAvroSchema::parse(&schema.data).map(Definition::Avro);
         let definition = match schema.kind {
@@ -62,7 +62,7 @@ impl ValueSchema {
     pub(crate) fn decode<'a>(
         &self,
         bytes: &'a [u8],
-        budget: &mut DecodeBudget<'_>,
+        budget: &mut Budget<'_>,
         problem: &mut Option<String>,
     ) -> Result<Option<Cow<'a, str>>, String> {
         let utf8 = || str::from_utf8(bytes).map_err(|error| error.to_string());
@@ -103,18 +103,24 @@ impl ValueSchema {
         }
     }
 
-    pub(crate) fn encode(&self, text: &str, notation: Notation) -> Result<Vec<u8>, String> {
+    pub(crate) fn encode(
+        &self,
+        text: &str,
+        notation: Notation,
+        budget: &mut Budget<'_>,
+    ) -> Result<Vec<u8>, String> {
+        let mut tree = || budget.spend_on_tree(text).and_then(|()| parsed(text));
         match (&self.definition, notation) {
             (Definition::Avro(schema), Notation::Shown) if self.kind == SchemaType::Json => {
-                avro::check_json(schema, &parsed(text)?)?;
+                avro::check_json(schema, schema.root(), &tree()?, budget)?;
                 json::compact(text)
             }
             _ if self.kind == SchemaType::Json => json::compact(text),
-            (Definition::Avro(schema), Notation::Shown) => avro::encode(schema, &parsed(text)?),
+            (Definition::Avro(schema), Notation::Shown) => avro::encode(schema, &tree()?, budget),
             (Definition::Avro(schema), Notation::Rest) => {
-                (schema.encode(&parsed(text)?)).map_err(|error| error.to_string())
+                schema.encode(&tree()?).map_err(|error| error.to_string())
             }
-            (Definition::Protobuf(schema), _) => schema.encode(text),
+            (Definition::Protobuf(schema), _) => schema.encode(text, budget),
             (Definition::Charset(charset), _) => match charset.encode(text) {
                 (bytes, used, false) if used == *charset => Ok(bytes.into()),
                 _ => Err(format!("the text cannot be written in {}", charset.name())),

@@ -5,12 +5,12 @@ use vela_schema::avro::{AvroTypeKind, ParsedAvroSchema};
 
 use super::is_labelled;
 use super::logical::{LogicalType, decimal_text};
-use crate::budget::{ChargedText, DEPTH_MAX, DecodeBudget, TOO_DEEP, TOO_SHORT};
+use crate::budget::{Budget, ChargedText, DEPTH_MAX, TOO_DEEP, TOO_SHORT};
 
 pub(crate) fn decode(
     schema: &ParsedAvroSchema,
     rest: &[u8],
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<String, String> {
     let out = ChargedText::new(budget);
     let mut decoder = Decoder { schema, rest, out };
@@ -43,11 +43,10 @@ impl<'a> Decoder<'a, '_> {
                     None => self.out.push_json(&number),
                 }
             }
-            AvroTypeKind::Float => match f32::from_le_bytes(self.array()?) {
-                // The shortest digits of this one float, read as a double, round to its neighbour.
-                number if number.abs() == 7.038531e-26 => self.real(f64::from(number)),
-                number => self.real(number),
-            },
+            AvroTypeKind::Float => {
+                let number = f32::from_le_bytes(self.array()?);
+                self.real(number)
+            }
             AvroTypeKind::Double => {
                 let number = f64::from_le_bytes(self.array()?);
                 self.real(number)

@@ -1,5 +1,7 @@
 //! Describes an Avro schema by its fields, and by a sample value.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 use vela_schema::avro::{AvroTypeKind, ParsedAvroSchema};
 
@@ -35,8 +37,12 @@ fn list_within(
     match schema.kind(node) {
         AvroTypeKind::Record { fields, .. } => {
             for field in fields {
-                let (path, mut details) = (path_of(path, &field.name), Vec::new());
-                let kind = words(schema, field.schema, &mut details);
+                let (path, mut used) = (path_of(path, &field.name), BTreeSet::new());
+                let kind = words(schema, field.schema, &mut used);
+                let details = used
+                    .into_iter()
+                    .flat_map(|it| details(schema, it))
+                    .collect();
                 list.add(Field {
                     default: field.default.as_ref().map(Value::to_string),
                     details,
@@ -62,37 +68,36 @@ fn list_within(
     within.pop().map(drop)
 }
 
-/// Names a type. Unnamed types nest only as deeply as the definition's text.
-fn words(schema: &ParsedAvroSchema, node: usize, details: &mut Vec<String>) -> String {
-    let kind = schema.kind(node);
-    let own = match kind {
+/// Names a type, and collects the types that it names. Unnamed types nest only as deeply as the
+/// definition's text.
+fn words(schema: &ParsedAvroSchema, node: usize, used: &mut BTreeSet<usize>) -> String {
+    used.insert(node);
+    let own = match schema.kind(node) {
         AvroTypeKind::Union(branches) => {
-            Vec::from_iter(branches.iter().map(|it| words(schema, *it, details))).join(" or ")
+            Vec::from_iter(branches.iter().map(|it| words(schema, *it, used))).join(" or ")
         }
-        AvroTypeKind::Array(inner) | AvroTypeKind::Map(inner) => {
-            format!("{}<{}>", kind.label(), words(schema, *inner, details))
+        kind @ (AvroTypeKind::Array(inner) | AvroTypeKind::Map(inner)) => {
+            format!("{}<{}>", kind.label(), words(schema, *inner, used))
         }
-        _ => kind.label().into(),
+        kind => format!("{:.200}", kind.label()),
     };
-    match kind {
-        AvroTypeKind::Enum { symbols, .. } => {
-            let symbols = format!("symbols {}", symbols.join(" "));
-            // A field's type can use one enum many times.
-            if !details.contains(&symbols) {
-                details.push(symbols);
-            }
-        }
-        AvroTypeKind::Fixed { size, .. } => details.push(format!("{size} bytes")),
-        _ => {}
-    }
-    for name in ["precision", "scale"] {
-        let number = schema.property(node, name).and_then(Value::as_u64);
-        details.extend(number.map(|it| format!("{name} {it}")));
-    }
     match schema.property(node, "logicalType").and_then(Value::as_str) {
         Some(logical) => format!("{own} ({logical:.64})"),
         None => own,
     }
+}
+
+/// Returns what distinguishes a type besides its name.
+fn details(schema: &ParsedAvroSchema, node: usize) -> impl Iterator<Item = String> {
+    let own = match schema.kind(node) {
+        AvroTypeKind::Enum { symbols, .. } => Some(format!("symbols {}", symbols.join(" "))),
+        AvroTypeKind::Fixed { size, .. } => Some(format!("{size} bytes")),
+        _ => None,
+    };
+    let number = |name| Some(format!("{name} {}", schema.property(node, name)?.as_u64()?));
+    [own, number("precision"), number("scale")]
+        .into_iter()
+        .flatten()
 }
 
 /// Returns a value of the schema as JSON text. `is_avro` is false for a `JSON` schema, whose unions

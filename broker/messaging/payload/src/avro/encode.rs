@@ -5,28 +5,68 @@ use vela_schema::avro::{AvroField, AvroTypeKind, ParsedAvroSchema};
 
 use super::is_labelled;
 use super::logical::{LogicalType, parse_decimal};
-use crate::budget::{DEPTH_MAX, TOO_DEEP};
+use crate::budget::{Budget, DEPTH_MAX, TOO_DEEP};
 
-/// Maximum size of the values that stand in for omitted fields of one message, in bytes. Beyond it
-/// the message is refused.
-const OMITTED_BYTES_MAX: usize = 4 << 20;
+/// Estimated memory of a JSON value, and of the first member of an object, without their texts.
+const VALUE_BYTES: usize = 96;
+const OBJECT_BYTES: usize = 640;
 
-pub(crate) fn encode(schema: &ParsedAvroSchema, value: &Value) -> Result<Vec<u8>, String> {
-    let mut converter = Converter { schema, omitted: 0 };
+pub(crate) fn encode(
+    schema: &ParsedAvroSchema,
+    value: &Value,
+    budget: &mut Budget<'_>,
+) -> Result<Vec<u8>, String> {
+    let mut converter = Converter {
+        schema,
+        budget,
+        is_default: false,
+    };
     let standard = converter.convert(schema.root(), value, DEPTH_MAX)?;
     schema.encode(&standard).map_err(|error| error.to_string())
 }
 
 /// Converts to Avro's JSON encoding. It leaves a value of the wrong type to the encoder's check.
-struct Converter<'a> {
+struct Converter<'a, 'b> {
     schema: &'a ParsedAvroSchema,
-    omitted: usize,
+    budget: &'a mut Budget<'b>,
+    /// Whether the value is a field's default, whose bytes are in Avro's notation already.
+    is_default: bool,
 }
 
-impl Converter<'_> {
+/// Returns the steps that it takes to look for a value's place in a type.
+fn width(schema: &ParsedAvroSchema, node: usize) -> usize {
+    match schema.kind(node) {
+        AvroTypeKind::Union(branches) => branches.iter().map(|it| 4 + width(schema, *it)).sum(),
+        AvroTypeKind::Enum { symbols, .. } => symbols.len(),
+        _ => 1,
+    }
+}
+
+/// Returns the bytes of the texts and containers that a value has itself.
+fn own_bytes(value: &Value) -> usize {
+    match value {
+        Value::String(text) => 3 * text.len(),
+        Value::Object(members) => OBJECT_BYTES + members.keys().map(String::len).sum::<usize>(),
+        _ => 0,
+    }
+}
+
+impl Converter<'_, '_> {
     fn convert(&mut self, node: usize, value: &Value, depth: usize) -> Result<Value, String> {
         let (schema, depth) = (self.schema, depth.checked_sub(1).ok_or(TOO_DEEP)?);
+        self.budget.work(width(schema, node))?;
+        if !matches!(schema.kind(node), AvroTypeKind::Union(_)) {
+            self.budget.spend(VALUE_BYTES + own_bytes(value))?;
+        }
         Ok(match (schema.kind(node), value) {
+            (AvroTypeKind::Float, _)
+                if value.as_f64().is_some_and(|it| (it as f32).is_infinite()) =>
+            {
+                return Err("the number is too large for a float".into());
+            }
+            (AvroTypeKind::Bytes | AvroTypeKind::Fixed { .. }, _) if self.is_default => {
+                value.clone()
+            }
             (AvroTypeKind::Union(branches), _) => self.union(branches, value, depth)?,
             (AvroTypeKind::Record { fields, .. }, Value::Object(given)) => {
                 self.record(fields, given, depth)?
@@ -61,27 +101,21 @@ impl Converter<'_> {
         for field in fields {
             let name = &field.name;
             let value = match given.get(name) {
-                Some(value) => value,
-                None => self.stand_in(field)?,
+                Some(value) => self.convert(field.schema, value, depth),
+                None => {
+                    let value = stand_in(self.schema, field)?;
+                    self.budget.spend(name.len())?;
+                    let outer = std::mem::replace(&mut self.is_default, true);
+                    let value = self.convert(field.schema, value, depth);
+                    self.is_default = outer;
+                    value
+                }
             };
-            let value = self.convert(field.schema, value, depth);
             record.insert(name.clone(), value.map_err(|it| format!("{name}: {it}"))?);
         }
         match given.keys().find(|name| !record.contains_key(*name)) {
             Some(name) => Err(format!("there is no field {name:.200}")),
             None => Ok(record.into()),
-        }
-    }
-
-    /// Returns the value of a field that was omitted: its default, or else null.
-    fn stand_in<'a>(&mut self, field: &'a AvroField) -> Result<&'a Value, String> {
-        let null = Some(&Value::Null).filter(|it| has_shape(self.schema, field.schema, it));
-        let value = field.default.as_ref().or(null);
-        let value = value.ok_or_else(|| format!("the field {} is missing", field.name))?;
-        self.omitted += 128 + field.name.len() + 32 * value.to_string().len();
-        match self.omitted <= OMITTED_BYTES_MAX {
-            true => Ok(value),
-            false => Err("too many fields are omitted".into()),
         }
     }
 
@@ -104,7 +138,10 @@ impl Converter<'_> {
         let (branch, inner) = chosen.ok_or_else(|| expected(schema, branches))?;
         Ok(match self.convert(branch, inner, depth)? {
             Value::Null if label(branch) == "null" => Value::Null,
-            inner => Value::from_iter([(label(branch), inner)]),
+            inner => {
+                self.budget.spend(OBJECT_BYTES + label(branch).len())?;
+                Value::from_iter([(label(branch), inner)])
+            }
         })
     }
 
@@ -113,7 +150,11 @@ impl Converter<'_> {
         let bytes = match (digits, LogicalType::of(self.schema, node), value) {
             (Some(digits), ..) => hex::decode(digits).map_err(|error| error.to_string())?,
             (_, Some(LogicalType::Decimal(scale)), Value::String(text)) => {
-                parse_decimal(text, scale, size)?
+                let precision = self
+                    .schema
+                    .property(node, "precision")
+                    .and_then(Value::as_u64);
+                parse_decimal(text, (precision, scale), size)?
             }
             (_, Some(LogicalType::Decimal(_)), _) => {
                 return Err("write a decimal number as a string, as in \"12.50\"".into());
@@ -122,6 +163,13 @@ impl Converter<'_> {
         };
         Ok(String::from_iter(bytes.into_iter().map(char::from)).into())
     }
+}
+
+/// Returns the value of a field that was omitted: its default, or else null.
+fn stand_in<'a>(schema: &ParsedAvroSchema, field: &'a AvroField) -> Result<&'a Value, String> {
+    let null = || Some(&Value::Null).filter(|it| has_shape(schema, field.schema, it));
+    let value = field.default.as_ref().or_else(null);
+    value.ok_or_else(|| format!("the field {} is missing", field.name))
 }
 
 fn expected(schema: &ParsedAvroSchema, nodes: &[usize]) -> String {
@@ -155,13 +203,15 @@ fn has_shape(schema: &ParsedAvroSchema, node: usize, value: &Value) -> bool {
     }
 }
 
-/// Checks the types in a value of a `JSON` schema. Like the clients' JSON libraries, it accepts
-/// missing and unknown fields. Those libraries differ on logical types, so any value fits one.
-pub(crate) fn check_json(schema: &ParsedAvroSchema, value: &Value) -> Result<(), String> {
-    check_node(schema, schema.root(), value)
-}
-
-fn check_node(schema: &ParsedAvroSchema, node: usize, value: &Value) -> Result<(), String> {
+/// Checks a value of a `JSON` schema. Like the clients' JSON libraries, it accepts unknown fields.
+/// Those libraries differ on logical types, so any value fits one.
+pub(crate) fn check_json(
+    schema: &ParsedAvroSchema,
+    node: usize,
+    value: &Value,
+    budget: &mut Budget<'_>,
+) -> Result<(), String> {
+    budget.work(width(schema, node))?;
     let fits = |node: &&usize| {
         let is_free = |name| schema.property(**node, name).is_some();
         has_shape(schema, **node, value) || is_free("logicalType") || is_free("java-class")
@@ -176,17 +226,18 @@ fn check_node(schema: &ParsedAvroSchema, node: usize, value: &Value) -> Result<(
     match (schema.kind(node), value) {
         _ if fitting.next().is_some() => Ok(()),
         (AvroTypeKind::Array(inner), Value::Array(items)) => {
-            (items.iter()).try_for_each(|it| check_node(schema, *inner, it))
+            (items.iter()).try_for_each(|it| check_json(schema, *inner, it, budget))
         }
         (AvroTypeKind::Map(inner), Value::Object(entries)) => {
-            (entries.values()).try_for_each(|it| check_node(schema, *inner, it))
+            (entries.values()).try_for_each(|it| check_json(schema, *inner, it, budget))
         }
-        (AvroTypeKind::Record { fields, .. }, Value::Object(given)) if !given.is_empty() => {
-            let mut present = fields
-                .iter()
-                .filter_map(|it| Some((it, given.get(&it.name)?)));
-            present.try_for_each(|(field, value)| {
-                let checked = check_node(schema, field.schema, value);
+        (AvroTypeKind::Record { fields, .. }, Value::Object(given)) => {
+            fields.iter().try_for_each(|field| {
+                budget.work(8 + width(schema, field.schema))?;
+                let Some(value) = given.get(&field.name) else {
+                    return stand_in(schema, field).map(drop);
+                };
+                let checked = check_json(schema, field.schema, value, budget);
                 checked.map_err(|error| format!("{}: {error}", field.name))
             })
         }

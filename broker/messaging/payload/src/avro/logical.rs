@@ -70,7 +70,11 @@ pub(super) fn decimal_text(bytes: &[u8], scale: usize) -> Option<String> {
 }
 
 /// Encodes a decimal in at least `size` bytes.
-pub(super) fn parse_decimal(text: &str, scale: usize, size: usize) -> Result<Vec<u8>, String> {
+pub(super) fn parse_decimal(
+    text: &str,
+    (precision, scale): (Option<u64>, usize),
+    size: usize,
+) -> Result<Vec<u8>, String> {
     let wrong = || format!("expected a decimal number with at most {scale} decimal places");
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let fraction = fraction.trim_end_matches('0');
@@ -79,6 +83,9 @@ pub(super) fn parse_decimal(text: &str, scale: usize, size: usize) -> Result<Vec
         return Err(wrong());
     }
     let number: BigInt = parsed(&format!("{whole}{fraction:0<scale$}")).map_err(|_| wrong())?;
+    if let Some(most) = precision.filter(|it| number.magnitude().to_string().len() as u64 > *it) {
+        return Err(format!("the number has more than {most} digits"));
+    }
     let bytes = number.to_signed_bytes_be();
     let filler = if number.sign() == Sign::Minus {
         0xff

@@ -16,12 +16,16 @@ use prost_reflect::{DescriptorPool, MessageDescriptor};
 use serde::Deserialize;
 use vela_schema::Schema;
 
-use crate::budget::DecodeBudget;
+use crate::budget::Budget;
 
 /// Estimated memory of a decoded `FileDescriptorSet` for each of its bytes.
 const SET_EXPANSION: usize = 24;
-/// Estimated memory of a message, field, enum or symbol in a pool, besides its full name.
-const ELEMENT_BYTES: usize = 1024;
+/// Estimated memory of a message, field, enum or symbol in a pool, or of the errors that it causes,
+/// besides its full name.
+const ELEMENT_BYTES: usize = 2048;
+/// Maximum length of a name, which the library copies for each element that it concerns. Messages of
+/// a schema with a longer one are shown as they are stored.
+const NAME_BYTES_MAX: usize = 512;
 
 /// A field of a `PROTOBUF` schema that holds a message.
 pub(super) struct NestedField {
@@ -31,7 +35,7 @@ pub(super) struct NestedField {
 
 pub(super) fn of_native(
     schema: &Schema,
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<MessageDescriptor, String> {
     let (set, root) = schema.protobuf_descriptors()?;
     budget.spend(SET_EXPANSION * set.len())?;
@@ -51,7 +55,7 @@ struct ParsingInfo {
 
 pub(super) fn of_parsing_info(
     schema: &Schema,
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<(MessageDescriptor, BTreeMap<u32, NestedField>), String> {
     let info = schema.property("__PARSING_INFO__").unwrap_or("[]");
     let info: Vec<ParsingInfo> = serde_json::from_str(info).map_err(|error| error.to_string())?;
@@ -95,12 +99,21 @@ pub(super) fn of_parsing_info(
 fn build(
     files: &[FileDescriptorProto],
     root: &str,
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<MessageDescriptor, String> {
-    // Each file keeps the set of files that it can see.
-    budget.spend(16 * files.len() * files.len())?;
-    let file = files.iter().map(|it| reduce_file(it, budget));
-    let file = file.collect::<Result<_, _>>()?;
+    // Each file imports all others, by short names. The library follows public imports without
+    // noticing cycles, and copies a file's name into each of its errors.
+    let files = BTreeMap::from_iter(files.iter().map(|it| (it.name(), it)));
+    budget.spend(128 * files.len() * files.len())?;
+    let file = files.values().enumerate().map(|(own, file)| {
+        let others = (0..files.len()).filter(|it| *it != own);
+        Ok(FileDescriptorProto {
+            name: Some(own.to_string()),
+            dependency: others.map(|it| it.to_string()).collect(),
+            ..reduce_file(file, budget)?
+        })
+    });
+    let file = file.collect::<Result<_, String>>()?;
     let pool = DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file });
     let pool = pool.map_err(|error| format!("{:.200}", error.to_string()))?;
     let root = pool.get_message_by_name(&safe_name(root));
@@ -121,21 +134,26 @@ fn replace_part(name: &str, from: &str, to: &str) -> String {
     Vec::from_iter(name.split('.').map(|it| if it == from { to } else { it })).join(".")
 }
 
+fn check_length(name_bytes: usize) -> Result<(), String> {
+    match name_bytes <= NAME_BYTES_MAX {
+        true => Ok(()),
+        false => Err(format!("it has a name of more than {NAME_BYTES_MAX} bytes")),
+    }
+}
+
 fn reduce_file(
     file: &FileDescriptorProto,
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<FileDescriptorProto, String> {
     let scope = file.package().len();
+    check_length(scope)?;
     // Each prefix of the package is a name of its own.
     budget.spend(ELEMENT_BYTES + scope * (1 + file.package().matches('.').count()))?;
     let messages = file.message_type.iter();
     let messages = messages.map(|it| reduce_message(it, scope, budget));
     let message_type = messages.collect::<Result<_, _>>()?;
     Ok(FileDescriptorProto {
-        name: file.name.clone(),
         package: file.package.as_deref().map(safe_name),
-        dependency: file.dependency.clone(),
-        public_dependency: file.public_dependency.clone(),
         message_type,
         enum_type: reduce_enums(&file.enum_type, scope, budget)?,
         // Editions are read like proto2: a field that was sent is shown.
@@ -148,9 +166,13 @@ fn reduce_file(
 fn reduce_message(
     message: &DescriptorProto,
     scope: usize,
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<DescriptorProto, String> {
     let scope = scope + 1 + message.name().len();
+    let fields = message.field.iter();
+    let names = fields.flat_map(|it| [it.name(), it.json_name(), it.type_name()]);
+    let names = names.chain(message.oneof_decl.iter().map(|it| it.name()));
+    check_length(names.map(str::len).fold(scope, usize::max))?;
     let elements = 1 + message.field.len() + message.oneof_decl.len();
     budget.spend(elements * (ELEMENT_BYTES + 2 * scope))?;
     let nested = message.nested_type.iter();
@@ -208,8 +230,11 @@ fn reduce_field(field: &FieldDescriptorProto) -> FieldDescriptorProto {
 fn reduce_enums(
     enums: &[EnumDescriptorProto],
     scope: usize,
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<Vec<EnumDescriptorProto>, String> {
+    let symbols = enums.iter().flat_map(|it| &it.value).map(|it| it.name());
+    let names = symbols.chain(enums.iter().map(|it| it.name()));
+    check_length(names.map(str::len).max().unwrap_or(0))?;
     let elements: usize = enums.iter().map(|it| 1 + it.value.len()).sum();
     budget.spend(elements * (ELEMENT_BYTES + 2 * scope))?;
     let symbol = |it: &EnumValueDescriptorProto| EnumValueDescriptorProto {

@@ -11,7 +11,7 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Se
 use vela_schema::{Schema, SchemaType};
 
 use self::descriptors::NestedField;
-use crate::budget::{ChargedText, DEPTH_MAX, DecodeBudget};
+use crate::budget::{Budget, ChargedText, DEPTH_MAX};
 use crate::fields::{Field, FieldList, path_of};
 
 const OPTIONS: SerializeOptions = SerializeOptions::new()
@@ -28,7 +28,7 @@ pub(crate) struct ProtobufSchema {
 }
 
 impl ProtobufSchema {
-    pub(crate) fn parse(schema: &Schema, budget: &mut DecodeBudget<'_>) -> Result<Self, String> {
+    pub(crate) fn parse(schema: &Schema, budget: &mut Budget<'_>) -> Result<Self, String> {
         if schema.kind == SchemaType::ProtobufNative {
             return Ok(Self {
                 root: descriptors::of_native(schema, budget)?,
@@ -48,7 +48,7 @@ impl ProtobufSchema {
     pub(crate) fn decode(
         &self,
         bytes: &[u8],
-        budget: &mut DecodeBudget<'_>,
+        budget: &mut Budget<'_>,
         problem: &mut Option<String>,
     ) -> Result<String, String> {
         if wire::charge(&self.root, bytes, 0, budget)? {
@@ -57,8 +57,7 @@ impl ProtobufSchema {
         let message = DynamicMessage::decode(self.root.clone(), bytes);
         let message = message.map_err(|error| error.to_string())?;
         let mut out = ChargedText::new(budget);
-        let written =
-            message.serialize_with_options(&mut serde_json::Serializer::new(&mut out), &OPTIONS);
+        let written = message.serialize_with_options(&mut out.serializer(), &OPTIONS);
         written.map_err(|error| error.to_string())?;
         let mut text = out.finish()?;
         if message.unknown_fields().next().is_some() && text.ends_with('}') {
@@ -72,7 +71,9 @@ impl ProtobufSchema {
         Ok(text)
     }
 
-    pub(crate) fn encode(&self, text: &str) -> Result<Vec<u8>, String> {
+    pub(crate) fn encode(&self, text: &str, budget: &mut Budget<'_>) -> Result<Vec<u8>, String> {
+        // The values of a message are up to twice as large as those of JSON.
+        (0..2).try_for_each(|_| budget.spend_on_tree(text))?;
         let mut reader = serde_json::Deserializer::from_str(text);
         let message = DynamicMessage::deserialize(self.root.clone(), &mut reader);
         let message = message.and_then(|message| reader.end().map(|()| message));
@@ -86,12 +87,19 @@ impl ProtobufSchema {
         Ok(message.encode_to_vec())
     }
 
+    /// A sample may be as long as the text of an empty message.
     pub(crate) fn sample(&self) -> Option<String> {
-        let (options, mut text) = (OPTIONS.skip_default_fields(false), Vec::new());
+        let mut reserve = |_| true;
+        let mut budget = Budget::for_message(0, &mut reserve);
+        let (mut out, options) = (
+            ChargedText::new(&mut budget),
+            OPTIONS.skip_default_fields(false),
+        );
         let empty = DynamicMessage::new(self.root.clone());
-        (empty.serialize_with_options(&mut serde_json::Serializer::new(&mut text), &options))
+        empty
+            .serialize_with_options(&mut out.serializer(), &options)
             .ok()?;
-        String::from_utf8(text).ok()
+        out.finish().ok()
     }
 
     pub(crate) fn list_fields(&self, path: &str, list: &mut FieldList) -> Option<()> {

@@ -7,7 +7,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use prost_reflect::{Kind, MessageDescriptor};
 
 use super::descriptors::NestedField;
-use crate::budget::{ChargedText, DEPTH_MAX, DecodeBudget, TOO_DEEP, TOO_SHORT};
+use crate::budget::{Budget, ChargedText, DEPTH_MAX, TOO_DEEP, TOO_SHORT};
 use crate::primitive::printable;
 
 /// Estimated memory of each decoded value, and of the first field of each message.
@@ -21,10 +21,19 @@ struct Occurrence<'a> {
     bytes: &'a [u8],
 }
 
-fn next<'a>(rest: &mut &'a [u8]) -> Result<Occurrence<'a>, String> {
+fn next<'a>(rest: &mut &'a [u8], budget: &mut Budget<'_>) -> Result<Occurrence<'a>, String> {
     let (number, wire) = decode_key(rest).map_err(|error| error.to_string())?;
     let mut bytes = *rest;
     skip_field(wire, number, rest, DecodeContext::default()).map_err(|it| it.to_string())?;
+    // A group has no length, so it is read again at each level of nesting.
+    let is_group = wire == WireType::StartGroup;
+    budget.work(
+        16 + if is_group {
+            8 * (bytes.len() - rest.len())
+        } else {
+            0
+        },
+    )?;
     let end = match wire {
         WireType::StartGroup => rest.len() + prost::encoding::key_len(number),
         _ => rest.len(),
@@ -48,7 +57,7 @@ pub(super) fn charge(
     message: &MessageDescriptor,
     mut bytes: &[u8],
     depth: usize,
-    budget: &mut DecodeBudget<'_>,
+    budget: &mut Budget<'_>,
 ) -> Result<bool, String> {
     if depth >= DEPTH_MAX {
         return Err(TOO_DEEP.into());
@@ -56,11 +65,12 @@ pub(super) fn charge(
     budget.spend(if bytes.is_empty() { 0 } else { MESSAGE_BYTES })?;
     let mut has_unknown = false;
     while !bytes.is_empty() {
-        let found = next(&mut bytes)?;
+        let found = next(&mut bytes, budget)?;
         let (field, size) = (message.get_field(found.number), found.bytes.len());
         // Setting a field of a oneof clears each of the others.
         let oneof = field.as_ref().and_then(|it| it.containing_oneof());
-        budget.spend(VALUE_BYTES + oneof.map_or(0, |it| 8 * it.fields().len()))?;
+        budget.work(oneof.map_or(0, |it| 8 * it.fields().len()))?;
+        budget.spend(VALUE_BYTES)?;
         has_unknown |= field.is_none() && depth > 0;
         match field.map(|it| it.kind()) {
             Some(Kind::Message(inner)) => {
@@ -93,7 +103,7 @@ pub(super) fn write_by_number(
 ) -> Result<(), String> {
     let mut fields = BTreeMap::<u32, Vec<Occurrence<'_>>>::new();
     while !bytes.is_empty() {
-        let found = next(&mut bytes)?;
+        let found = next(&mut bytes, out.budget)?;
         if is_chosen(found.number) {
             out.budget.spend(VALUE_BYTES)?;
             fields.entry(found.number).or_default().push(found);
@@ -115,6 +125,16 @@ pub(super) fn write_by_number(
     out.push(b"}")
 }
 
+fn is_well_formed(mut bytes: &[u8], budget: &mut Budget<'_>) -> Result<bool, String> {
+    while !bytes.is_empty() {
+        if next(&mut bytes, budget).is_err() {
+            // Fail if it was the budget that ended the reading.
+            return budget.work(0).map(|()| false);
+        }
+    }
+    Ok(true)
+}
+
 fn write_guess(
     found: &Occurrence<'_>,
     is_message: bool,
@@ -122,9 +142,7 @@ fn write_guess(
     out: &mut ChargedText<'_, '_>,
 ) -> Result<(), String> {
     let mut bytes = found.bytes;
-    let is_well_formed = |mut rest: &[u8]| {
-        std::iter::from_fn(|| (!rest.is_empty()).then(|| next(&mut rest))).all(|it| it.is_ok())
-    };
+    out.budget.work(bytes.len())?;
     // A message that begins with a string in field 1 begins with a line feed.
     let text = printable(bytes).filter(|it| !is_message && !it.starts_with('\n'));
     match (found.wire, text) {
@@ -134,7 +152,7 @@ fn write_guess(
         }
         (WireType::ThirtyTwoBit | WireType::SixtyFourBit, _) => out.push_hex(bytes),
         (WireType::LengthDelimited, Some(text)) => out.push_json(text),
-        _ if depth < DEPTH_MAX && is_well_formed(bytes) => {
+        _ if depth < DEPTH_MAX && is_well_formed(bytes, out.budget)? => {
             write_by_number(bytes, &|_| true, &BTreeMap::new(), depth + 1, out)
         }
         _ => out.push_hex(bytes),

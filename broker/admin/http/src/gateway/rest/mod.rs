@@ -104,8 +104,8 @@ async fn produce(
     let link = (kept.take(&caller)).map_or_else(|| gateway.link(&caller, "REST"), Ok);
     let link = link.map_err(|error| refusal(&error))?;
     let schema = schema_of(&link.client, &target.name, &request).await?;
-    let mut lease = api.answers.empty(caller.owner);
-    let encoder = RestPayloadEncoder::of(&schema, request.notation, &mut lease);
+    let leases = [(); 2].map(|()| api.answers.empty(caller.owner));
+    let encoder = RestPayloadEncoder::of(&schema, request.notation, leases);
     let encoder = encoder.map_err(|text| failed(&text))?;
     let destinations = open(
         &link.client,
@@ -115,7 +115,7 @@ async fn produce(
     )
     .await;
     let results = match check_opened(&destinations) {
-        Ok(()) => Ok(publish(request.messages, &encoder, &destinations).await),
+        Ok(()) => Ok(publish(request.messages, encoder, &destinations).await),
         Err(refusal) => Err(refusal),
     };
     let producers = || {
@@ -346,14 +346,15 @@ fn check_opened(destinations: &[RestPartitionProducer]) -> Result<(), ApiError> 
 /// Publishes the messages round-robin to the destinations, and returns each message's result.
 async fn publish(
     messages: Vec<RestProduceMessage>,
-    encoder: &RestPayloadEncoder,
+    mut encoder: RestPayloadEncoder,
     destinations: &[RestPartitionProducer],
 ) -> Vec<RestPublishResult> {
     let mut sends = Vec::with_capacity(messages.len());
     for (message, to) in messages.into_iter().zip(destinations.iter().cycle()) {
-        sends.push((to, send(message, encoder, to)));
+        sends.push((to, send(message, &mut encoder, to)));
         tokio::task::coop::consume_budget().await;
     }
+    drop(encoder);
     let mut results = Vec::with_capacity(sends.len());
     for (to, send) in sends {
         let stored = match send {
@@ -380,7 +381,7 @@ async fn publish(
 
 fn send(
     message: RestProduceMessage,
-    encoder: &RestPayloadEncoder,
+    encoder: &mut RestPayloadEncoder,
     to: &RestPartitionProducer,
 ) -> Result<SendFuture, (u8, String)> {
     let producer = to.producer.as_ref().map_err(|error| failure(to, error))?;

@@ -114,7 +114,7 @@ impl RestProduceMessage {
 
     pub(super) fn encode(
         mut self,
-        encoder: &RestPayloadEncoder,
+        encoder: &mut RestPayloadEncoder,
     ) -> Result<Outgoing<Bytes>, String> {
         let encoded = encoder.encode(&mut self.envelope.key, &self.payload)?;
         let mut message = self.envelope.wrap(

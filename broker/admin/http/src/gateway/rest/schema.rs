@@ -67,28 +67,40 @@ fn parse(text: &str) -> Result<SchemaInfo, String> {
 pub(super) struct RestPayloadEncoder {
     schema: PayloadSchema,
     notation: Notation,
+    /// The memory of the schema, and for encoding one message at a time.
+    _schema_lease: HttpMemoryReservation,
+    value_lease: HttpMemoryReservation,
 }
 
 impl RestPayloadEncoder {
-    /// `lease` grows to the memory of the parsed schema.
     pub(super) fn of(
         schema: &SchemaInfo,
         notation: Notation,
-        lease: &mut HttpMemoryReservation,
+        [mut lease, value_lease]: [HttpMemoryReservation; 2],
     ) -> Result<Self, String> {
         let schema = PayloadSchema::from_wire(&schema.to_proto(), &mut lease.reserver())?;
         schema.check_notation(notation)?;
-        Ok(Self { schema, notation })
+        Ok(Self {
+            schema,
+            notation,
+            _schema_lease: lease,
+            value_lease,
+        })
     }
 
     /// Encodes a payload. With a KeyValue schema, the message key in `key` is taken as the pair's
     /// key.
     pub(super) fn encode(
-        &self,
+        &mut self,
         key: &mut Option<String>,
         payload: &str,
     ) -> Result<EncodedMessage, String> {
         let key = key.take_if(|_| self.schema.has_key());
-        self.schema.encode(key.as_deref(), payload, self.notation)
+        self.schema.encode(
+            key.as_deref(),
+            payload,
+            self.notation,
+            &mut self.value_lease.reserver(),
+        )
     }
 }
