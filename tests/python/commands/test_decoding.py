@@ -56,7 +56,7 @@ def test_each_schema_type_is_shown_exactly_and_can_be_sent_again(programs, offic
             case.upload(broker, topic)
             consumer = official.subscribe(topic, "s")
             raw.producer(f"persistent://public/default/{topic}", producer_id=number)
-            raw.publish(message.payload, 0, number, schema_version=bytes(8))
+            raw.publish(message.payload, 0, number, **({"schema_version": bytes(8)} if number % 2 else {}))
             [read] = programs.messages("read", topic, "-m", "earliest")
             assert message.is_shown_as(read["value"]) and read["key"] == message.key, (case.kind, read)
             assert programs.peek(topic).decode() == read["value"]
@@ -92,3 +92,21 @@ def test_a_compacted_read_has_the_last_value_of_each_key(programs, official):
     eventually(lambda: admin(programs.broker, "GET", path)[1]["status"] == "SUCCESS")
     read = programs.messages("read", "prices", "--compacted", "--until-end")
     assert [(it["key"], it["value"]) for it in read] == [("a", "6"), ("b", "7"), ("c", "8")]
+
+
+@pytest.mark.parametrize("partitions", [0, 1])
+def test_skipping_the_first_chunk_counts_as_discarding_the_message(programs, official, partitions):
+    def vela(*words, code=0):
+        return programs.run(programs.binary, *words, "--admin-url", programs.broker.admin, code=code)
+
+    vela("topics", "create", "t", *(["--partitions", "1"] * partitions))
+    official.subscribe("t", "s").close()
+    producer = official.create_producer("t", chunking_enabled=True)
+    for payload in bytes(6_000_000), b"next":
+        producer.send(payload)
+    assert b"1 unacknowledged message" in vela("subscriptions", "skip", "t", "s", "1", "--no-discard", code=1)
+
+
+def test_a_wrong_url_does_not_pass_for_a_missing_topic(programs):
+    url = f"{programs.broker.admin}/admin/v2"
+    assert b"404" in programs.run(programs.binary, "topics", "delete", "t", "--if-exists", "--admin-url", url, code=1)

@@ -146,25 +146,16 @@ pub(super) fn discarded(
     }
 }
 
-/// Returns the publish time of the entry at a 1-based `place` in a backlog, and the number of
-/// messages that end in it.
-fn peek(
+/// Returns the publish time of the entry at a 1-based `place` in a backlog.
+fn publish_time(
     admin: &CliAdminClient,
     it: &SubscriptionNameArgs,
     place: u64,
-) -> AdminCommandResult<(Timestamp, u64)> {
+) -> AdminCommandResult<Timestamp> {
     let path = format!("/admin/v2/{}", it.path(&format!("/position/{place}")));
     let headers = admin.connection.headers(&path)?;
-    let text = |name: &str| headers.get(format!("x-pulsar-{name}"))?.to_str().ok();
-    let number = |name| text(name).and_then(|it| it.parse::<u64>().ok());
-    let is_early_chunk =
-        number("chunk-id").map(|it| it.saturating_add(1)) < number("num-chunks-from-msg");
-    let messages = match is_early_chunk {
-        true => 0,
-        false => number("num-batch-message").unwrap_or(1).max(1),
-    };
-    let published = text("publish-time").and_then(|it| it.parse().ok());
-    Ok((published.unwrap_or_default(), messages))
+    let time = headers.get("x-pulsar-publish-time");
+    Ok((time.and_then(|it| it.to_str().ok()?.parse().ok())).unwrap_or_default())
 }
 
 /// Counts the messages in the `wanted` oldest entries of a subscription of a partitioned topic.
@@ -175,19 +166,24 @@ pub(super) fn oldest(
     wanted: u64,
 ) -> AdminCommandResult<MessageCount> {
     let mut unread = Vec::from_iter(partitions.iter().enumerate().map(|it| (it, 1)));
-    let (mut heads, mut sum) = (BTreeMap::new(), 0_u64);
+    let (mut heads, mut skipped) = (BTreeMap::new(), BTreeMap::new());
     for _ in 0..wanted {
         for (partition @ (index, (it, entries)), place) in unread.drain(..) {
             if place <= *entries {
-                let (published, messages) = peek(admin, it, place)?;
-                heads.insert((published, index), (partition, place, messages));
+                heads.insert((publish_time(admin, it, place)?, index), (partition, place));
             }
         }
-        let Some((_, (partition, place, messages))) = heads.pop_first() else {
+        let Some((_, (partition @ (index, (it, _)), place))) = heads.pop_first() else {
             break;
         };
-        sum = sum.saturating_add(messages);
+        skipped.insert(index, (it, place));
         unread.push((partition, place + 1));
     }
-    Ok(MessageCount::exact(sum))
+    let mut sum = MessageCount::default();
+    for (it, entries) in skipped.into_values() {
+        let part = discarded(admin, &it.path(""), &format!("skip={entries}"), entries);
+        sum.messages = sum.messages.saturating_add(part.messages);
+        sum = sum.blurred_if(part.precision != Precision::Exact, part.precision);
+    }
+    Ok(sum)
 }

@@ -198,14 +198,14 @@ async fn count(
     }
 }
 
-/// Returns the number of messages that end in an entry: none in a marker, and none in a chunk
-/// before the last.
+/// Returns the number of messages that begin in an entry. A chunked message counts at its first
+/// chunk, because discarding that chunk discards the message.
 fn messages_in(data: &[u8]) -> u64 {
     let Some(it) = Entry::parse(data).ok().and_then(|it| it.metadata_view()) else {
         return 0;
     };
-    let is_early_chunk = it.chunk_id.unwrap_or(0) < it.num_chunks.unwrap_or(1).saturating_sub(1);
-    match it.marker_type.is_some() || is_early_chunk {
+    let is_later_chunk = it.num_chunks > Some(1) && it.chunk_id > Some(0);
+    match it.marker_type.is_some() || is_later_chunk {
         true => 0,
         false => u64::from(it.num_messages_in_batch.unwrap_or(1).max(1).unsigned_abs()),
     }
