@@ -198,7 +198,7 @@ def test_malformed_entries_are_listed_with_their_problem(page, raw):
     ]):
         raw.publish(payload, sequence, **metadata)
     page.goto("/#/topic?name=orders&tab=messages&order=oldest")
-    expect(column(page, "Value")).to_contain_text(["whole", "essage 1", "1073741824", "is encrypted", "other chunks were not found", "null"])
+    expect(column(page, "Value")).to_contain_text(["whole", "essage 1", "1073741824", "is encrypted", "were not found", "null"])
 
 
 def test_payloads_that_their_schemas_do_not_describe_are_shown_with_the_reason(page, broker, raw):

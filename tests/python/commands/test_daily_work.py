@@ -251,7 +251,9 @@ def test_an_abort_releases_the_messages_behind_a_transaction(vela, broker, clien
         assert f"unknown number of uncommitted messages in {topic}" in vela(f"transactions abort {name} --no-discard", 1)
         vela(f"transactions abort {name} --dry-run")
         assert [it["id"] for it in vela("transactions list --json")["transactions"]] == [name]
+        assert vela(f"subscriptions peek {topic} s --json")["transaction"] == "open"
         assert vela(f"transactions abort '({name})' --json")["after"] == "aborted"
+        assert vela(f"subscriptions peek {topic} s") == "behind"
         assert consumer.receive(60_000).data() == b"behind"
         eventually(lambda: vela("transactions list --json") == {"transactions": [], "omitted": 0})
         done = sending(raw, topic, b"done")

@@ -19,6 +19,7 @@ const PAGE = 50;
 const PREVIEW = 300;
 /** Partitions that a menu lists. Beyond that the number is typed. */
 const MENU_PARTITIONS = 256;
+const TRANSACTIONS = { open: "Its transaction is still open.", aborted: "Its transaction was aborted, so no consumer gets it." };
 const FILTERS = ["key", "property", "selector", "text", "from", "to", "partition", "subscription", "order", "scheduled", "late"];
 
 export function messages(topic, parameters, redraw) {
@@ -165,6 +166,7 @@ export function contentColumns() {
   const value = (row) => [
     h("div.value-text", null, h("code", null, cut(row.summary))),
     row.problem && h("p.note", null, sentence(row.problem)),
+    row.transaction && h("p.note", null, TRANSACTIONS[row.transaction]),
     row.properties.slice(0, 6).map(([name, value]) => [h("span.tag", null, cut(`${name}=${value}`)), " "]),
   ];
   return [
@@ -218,6 +220,7 @@ function details(row) {
       ["Key", row.keyText],
       ...row.properties.map(([name, value]) => [h("code", null, name), value]),
       ["Schema", row.schema],
+      ["Transaction", row.transaction],
       ["Size", [bytes(row.size), row.chunks && ` in ${count(row.chunks)} chunks`, row.isCut && "; only the beginning is shown"]],
     ]),
     row.problem && h("p.warning", null, sentence(row.problem)),

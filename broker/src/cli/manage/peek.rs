@@ -24,7 +24,10 @@ fn first_message(admin: &CliAdminClient, it: &SubscriptionNameArgs) -> AdminComm
         }
         next = page.get_mut("next").map(Value::take).unwrap_or_default();
         if next.is_null() {
-            return Err(format!("{NO_BACKLOG} of whole messages"));
+            return Err(format!(
+                "the backlog of {} has no message that can be delivered",
+                it.topic.name
+            ));
         }
     }
 }
@@ -52,6 +55,9 @@ pub(super) fn run(admin: &CliAdminClient, it: &SubscriptionNameArgs) -> AdminCom
     ));
     if let Some(problem) = text("problem") {
         report(&format!("Note: {problem}."));
+    }
+    if text("transaction") == Some("open") {
+        report("Note: its transaction is still open.");
     }
     let bytes = match text("value") {
         Some(value) => value.into(),

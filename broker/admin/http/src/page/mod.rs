@@ -1,5 +1,5 @@
-//! Routes that only the web UI uses, and that may change with it. The web UI's topic lists are in
-//! `diagnosis`, and its static files are in `ui`.
+//! Routes that only the web UI and the commands of `vela` use, and that may change with them. The
+//! web UI's topic lists are in `diagnosis`, and its static files are in `ui`.
 
 mod count;
 mod messages;

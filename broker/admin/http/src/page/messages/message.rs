@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::sync::Arc;
 use vela_codec::headers::Headers;
+use vela_engine::admin::transactions::EntryTransactionState;
 use vela_engine::name::TopicName;
 use vela_log::Position;
 use vela_payload::{DecodedMessage, contains_text};
@@ -24,6 +25,7 @@ pub(super) struct SearchedEntry<'a> {
     /// If the searched subscription has acknowledged a part of the batch: a bit for each message,
     /// which is set while the message is unacknowledged.
     pub(super) ack_set: Option<&'a [i64]>,
+    pub(super) transaction: EntryTransactionState,
     pub(super) selector_budget: SelectorEvalBudget,
     /// The memory for decoding one message.
     pub(super) lease: &'a mut HttpMemoryReservation,
@@ -101,6 +103,8 @@ impl SearchedEntry<'_> {
             "size": payload.len(),
             "payload": (!own.null_value()).then(|| STANDARD.encode(payload.get(..limit).unwrap_or(payload))),
             "value": decoded.value.as_deref().and_then(cut),
+            "transaction": (self.transaction.is_aborted.then_some("aborted"))
+                .or(self.transaction.is_open.then_some("open")),
             "isNull": decoded.is_null,
             "truncated": longest > limit,
             "problem": problem.or(decoded.problem.as_deref()),

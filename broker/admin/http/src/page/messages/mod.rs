@@ -63,6 +63,7 @@ pub(super) async fn search(api: ApiState, target: TopicPathParams, body: Request
     let entries: u64 = scans.iter().map(PartitionSearchState::entries_left).sum();
     let mut page = MessageSearchPage {
         query: &query,
+        is_backlog: target.path.contains_key("subscription"),
         schemas: SchemaCache::open(&api, &target.name).await?,
         messages: Vec::new(),
         bytes: 0,
@@ -97,6 +98,7 @@ pub(super) async fn search(api: ApiState, target: TopicPathParams, body: Request
 /// The messages collected for one response.
 struct MessageSearchPage<'a> {
     query: &'a MessageSearchQuery,
+    is_backlog: bool,
     schemas: SchemaCache<'a>,
     /// The messages, each serialized as JSON.
     messages: Vec<String>,
@@ -161,12 +163,17 @@ impl MessageSearchPage<'_> {
         let Some(mut entry) = scan.read(position).await?.as_ref().map(StoredEntry::parse) else {
             return Ok(None);
         };
+        let transaction = scan.transaction_state(position, &entry).await?;
+        if transaction.is_aborted && self.is_backlog {
+            return Ok(None);
+        }
         let mut lease = scan.lease();
         chunks::join(scan, position, &mut entry, &mut lease.entry).await?;
         entry.unpack(&mut lease.entry)?;
         let count = entry.count();
         let searched = scan.searched(position, entry, &mut self.schemas, &mut lease.value);
         let (mut searched, mut resumed) = (searched.await?, Instant::now());
+        searched.transaction = transaction;
         for taken in scan.taken..count {
             let index = if self.query.oldest_first {
                 taken

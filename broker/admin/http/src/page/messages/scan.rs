@@ -12,6 +12,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 use vela_control::ControlPlaneErrorKind;
+use vela_engine::admin::transactions::{
+    EntryTransactionState, TransactionRequest, TransactionResponse,
+};
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
@@ -393,9 +396,30 @@ impl<'a> PartitionSearchState<'a> {
             ack_set: partial
                 .and_then(|it| self.partials.get(it))
                 .map(|it| &it.1[..]),
+            transaction: EntryTransactionState::default(),
             selector_budget: Default::default(),
             lease,
         })
+    }
+
+    /// Returns whether an entry belongs to an open or to an aborted transaction.
+    pub(super) async fn transaction_state(
+        &self,
+        position: Position,
+        entry: &StoredEntry,
+    ) -> Result<EntryTransactionState, ApiError> {
+        if entry.metadata.txnid_least_bits.is_none() {
+            return Ok(EntryTransactionState::default());
+        }
+        let request = TopicRequest::Transaction(TransactionRequest::DescribeEntry {
+            position,
+            subscription: None,
+            batch_index: None,
+        });
+        match self.api.cores.ask(self.name, request).await? {
+            AdminResponse::Transaction(TransactionResponse::Entry(state)) => Ok(state),
+            other => Err(target::error(self.name, "", other)),
+        }
     }
 
     /// Returns the positions of all stored entries before `end`, the latest first.
