@@ -263,11 +263,15 @@ impl BrokerHttpClient {
         self.accepted(response).map(|_| headers)
     }
 
-    /// Sends a GET request and returns the response's JSON, or `None` if the broker responds with
-    /// 404.
+    /// Sends a GET request and returns the response's JSON, or `None` if the broker says that the
+    /// resource does not exist. A 404 without a reason comes from a wrong URL, and is an error.
     pub(super) fn find(&self, path: &str) -> Result<Option<Value>, String> {
         let response = self.exchange("GET", path, "")?;
-        if response.status() == StatusCode::NOT_FOUND {
+        let has_reason = || {
+            let answer = serde_json::from_slice(response.body()).unwrap_or_default();
+            reason_in(&answer, response.status()).is_some()
+        };
+        if response.status() == StatusCode::NOT_FOUND && has_reason() {
             return Ok(None);
         }
         let body = self.accepted(response)?;

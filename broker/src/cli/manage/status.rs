@@ -15,6 +15,15 @@ fn backlog(overview: &Value) -> String {
     format!("{precision}{} messages", text("/totals/backlogMessages"))
 }
 
+fn rates(overview: &Value) -> String {
+    if overview.get("lacksRates") == Some(&Value::Bool(true)) {
+        return "not measured yet; ask again in a few seconds".into();
+    }
+    let text = |it| cell(overview.pointer(it));
+    let (inbound, outbound) = (text("/totals/msgRateIn"), text("/totals/msgRateOut"));
+    format!("{inbound} in, {outbound} out")
+}
+
 pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
     let all = admin.get("broker-stats/overview?sort=backlogMessages")?;
     all.get("broker")
@@ -61,20 +70,19 @@ pub(super) fn run(admin: &CliAdminClient) -> AdminCommandResult {
         ),
         ("producers", text("/totals/producers")),
         ("consumers", text("/totals/consumers")),
-        (
-            "messages/s",
-            format!(
-                "{} in, {} out",
-                text("/totals/msgRateIn"),
-                text("/totals/msgRateOut")
-            ),
-        ),
+        ("messages/s", rates(&all)),
         ("backlog", backlog(&all)),
     ];
     if all.pointer("/broker/why/findings/0").is_some() {
         lines.push((
             "findings",
             format!("{}; `vela why` explains them", text("/broker/why/counts")),
+        ));
+    }
+    if let Some(silent) = number("/silentBrokers").filter(|it| *it > 0.0) {
+        lines.push((
+            "missing",
+            format!("the figures of {silent} brokers that do not answer"),
         ));
     }
     let lines = lines

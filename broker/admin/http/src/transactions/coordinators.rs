@@ -268,7 +268,14 @@ async fn metadata(api: ApiState, Path(path): Path<PathParams>) -> ApiResult {
             Ok(response::value(&metadata_json(&active, &parts)))
         }
         (None, Some(is_committed)) => {
-            let (txn, outcome) = (id.0, if is_committed { "committed" } else { "aborted" });
+            let (txn, outcome) = (
+                id.0,
+                if is_committed {
+                    "committed"
+                } else {
+                    "aborted, or never begun"
+                },
+            );
             Err(response::not_found(&format!(
                 "Transaction {txn} has ended: it was {outcome}"
             )))

@@ -321,9 +321,15 @@ impl Check<'_> {
     fn cursor(&self, stats: &CursorStats, sub: &SubscriptionStats, backlog: &Backlog) {
         fields! { self, CursorStats = stats;
             gauges: active = !sub.consumers.is_empty(), replay = sub.in_replay > 0, ranges_total = sub.ack_ranges,
+                partials_total = stats.partials.len() as u64,
                 consumed = (self.stored.len() - backlog.len()) as u64;
-            rates: ; below: mark_delete read since_first_unacked ranges waiting; others:
+            rates: ; below: mark_delete read since_first_unacked ranges waiting partials; others:
         }
+        assert!(
+            partials.iter().all(|(at, _)| at > mark_delete),
+            "{}",
+            self.when
+        );
         let between = self
             .stored
             .iter()

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
-use prost_reflect::DescriptorPool;
-use prost_reflect::prost::Message as _;
+use prost::Message as _;
+use prost_types::{DescriptorProto, FileDescriptorSet};
 use serde_json::{Value, json};
 use vela_schema::{MAX_SCHEMA, SchemaType};
 
@@ -92,15 +92,37 @@ fn from_text(bytes: Vec<u8>) -> AdminCommandResult<SchemaFile> {
     })
 }
 
+/// Returns the full names of messages and of those nested in them, without the entries of maps.
+fn message_names(scope: &str, messages: &[DescriptorProto]) -> Vec<String> {
+    let mut names = Vec::new();
+    let is_entry = |it: &DescriptorProto| it.options.as_ref().is_some_and(|it| it.map_entry());
+    for message in messages.iter().filter(|it| !is_entry(it)) {
+        let name = format!("{scope}.{}", message.name());
+        names.push(name.trim_start_matches('.').to_owned());
+        names.extend(message_names(&name, &message.nested_type));
+    }
+    names
+}
+
 /// Builds the definition of a `PROTOBUF_NATIVE` schema, as Pulsar's clients do.
 fn from_descriptor_set(bytes: &[u8], message: Option<&str>) -> AdminCommandResult<SchemaFile> {
-    let pool = DescriptorPool::decode(bytes).map_err(|error| {
-        format!("it is not a complete descriptor set ({error}); make one with {PROTOC}")
-    })?;
-    let Some(root) = message.and_then(|it| pool.get_message_by_name(it)) else {
-        let own = pool.all_messages().filter(|it| !it.is_map_entry());
-        let own = own.filter(|it| it.package_name() != "google.protobuf");
-        let names = Vec::from_iter(own.take(20).map(|it| it.full_name().to_owned())).join(", ");
+    let set = FileDescriptorSet::decode(bytes)
+        .map_err(|error| format!("it is not a descriptor set ({error}); make one with {PROTOC}"))?;
+    let mut imports = set.file.iter().flat_map(|it| &it.dependency);
+    if let Some(name) = imports.find(|name| !set.file.iter().any(|it| it.name() == *name)) {
+        return Err(format!(
+            "it is not a complete descriptor set: it lacks {name}; make one with {PROTOC}"
+        ));
+    }
+    let all = set.file.iter().flat_map(|file| {
+        let names = message_names(file.package(), &file.message_type);
+        names.into_iter().map(|name| (name, file.name()))
+    });
+    let Some((root, file)) = all.clone().find(|(name, _)| message == Some(name.as_str())) else {
+        let own = all
+            .map(|it| it.0)
+            .filter(|it| !it.starts_with("google.protobuf."));
+        let names = Vec::from_iter(own.take(20)).join(", ");
         let problem = message.map_or(String::new(), |it| format!("it has no message {it}; "));
         return Err(format!(
             "{problem}name one of its messages with --message: {names}"
@@ -108,8 +130,8 @@ fn from_descriptor_set(bytes: &[u8], message: Option<&str>) -> AdminCommandResul
     };
     let definition = json!({
         "fileDescriptorSet": BASE64_STANDARD.encode(bytes),
-        "rootMessageTypeName": root.full_name(),
-        "rootFileDescriptorName": root.parent_file().name(),
+        "rootMessageTypeName": root,
+        "rootFileDescriptorName": file,
     });
     Ok(SchemaFile {
         definition: definition.to_string(),
@@ -133,7 +155,7 @@ impl DefinitionArgs {
         }
         let bytes = read_bytes(path)?;
         let is_protobuf = self.message.is_some()
-            || prost_reflect::prost_types::FileDescriptorSet::decode(bytes.as_slice())
+            || FileDescriptorSet::decode(bytes.as_slice())
                 .is_ok_and(|it| it.file.iter().any(|file| file.name().ends_with(".proto")));
         if is_protobuf {
             let message = self.message.clone().or_else(|| root_message(newest?));
