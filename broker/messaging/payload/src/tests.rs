@@ -326,7 +326,7 @@ fn a_type_that_doubles_at_each_level_is_not_listed() {
 #[test]
 fn files_may_import_each_other() {
     let root = message("M", vec![field("level", 1, Type::Float, None)]);
-    let (schema, payload) = (parse(&importing(vec![root], 40)), b"\x0d\xff\xff\x7f\x7f");
+    let (schema, payload) = (parse(&importing(vec![root], 20)), b"\x0d\xff\xff\x7f\x7f");
     assert_eq!(
         encoded(&schema, &shown(&schema, payload).unwrap()).unwrap(),
         payload
@@ -390,4 +390,34 @@ fn a_typed_value_is_stored_as_meant_or_refused() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn a_timestamp_beyond_the_calendar_is_shown_by_its_fields() {
+    let time = message("Timestamp", vec![field("seconds", 1, Type::Int64, None)]);
+    let root = message(
+        "M",
+        vec![field(
+            "at",
+            1,
+            Type::Message,
+            Some(".google.protobuf.Timestamp"),
+        )],
+    );
+    let schema = parse(&native(vec![root, time]));
+    for text in [
+        r#"{"at":"1970-01-01T00:00:07Z"}"#,
+        r#"{"at":{"seconds":1900000000000}}"#,
+    ] {
+        assert_eq!(
+            shown(&schema, &encoded(&schema, text).unwrap()).unwrap(),
+            text
+        );
+    }
+}
+
+#[test]
+fn a_web_of_imports_is_refused_before_the_library_walks_it() {
+    let schema = importing(vec![message("M", Vec::new())], 90);
+    assert!(PayloadSchema::parse(&schema, &mut |_| true).is_err());
 }

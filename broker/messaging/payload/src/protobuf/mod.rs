@@ -20,6 +20,8 @@ const OPTIONS: SerializeOptions = SerializeOptions::new()
 
 pub(crate) struct ProtobufSchema {
     root: MessageDescriptor,
+    /// The root without the special forms of well-known types, for an invalid `Timestamp` and the like.
+    literal: Option<MessageDescriptor>,
     /// The fields of a `PROTOBUF` schema that hold messages, by number. Such a schema has field
     /// numbers only for the outermost message, so `root` lacks these fields.
     nested: BTreeMap<u32, NestedField>,
@@ -30,8 +32,10 @@ pub(crate) struct ProtobufSchema {
 impl ProtobufSchema {
     pub(crate) fn parse(schema: &Schema, budget: &mut Budget<'_>) -> Result<Self, String> {
         if schema.kind == SchemaType::ProtobufNative {
+            let (root, literal) = descriptors::of_native(schema, budget)?;
             return Ok(Self {
-                root: descriptors::of_native(schema, budget)?,
+                root,
+                literal,
                 nested: BTreeMap::new(),
                 outline: None,
             });
@@ -40,8 +44,22 @@ impl ProtobufSchema {
         let outline = vela_schema::avro::ParsedAvroSchema::parse(&schema.data).ok();
         Ok(Self {
             root,
+            literal: None,
             nested,
             outline,
+        })
+    }
+
+    fn with_either_root<T>(
+        &self,
+        attempt: &mut impl FnMut(&MessageDescriptor) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let first = attempt(&self.root);
+        first.or_else(|error| {
+            self.literal
+                .as_ref()
+                .and_then(|it| attempt(it).ok())
+                .ok_or(error)
         })
     }
 
@@ -54,13 +72,17 @@ impl ProtobufSchema {
         if wire::charge(&self.root, bytes, 0, budget)? {
             *problem = Some("nested fields that the schema lacks are not shown".into());
         }
-        let message = DynamicMessage::decode(self.root.clone(), bytes);
-        let message = message.map_err(|error| error.to_string())?;
-        let mut out = ChargedText::new(budget);
-        let written = message.serialize_with_options(&mut out.serializer(), &OPTIONS);
-        written.map_err(|error| error.to_string())?;
-        let mut text = out.finish()?;
-        if message.unknown_fields().next().is_some() && text.ends_with('}') {
+        let mut write = |root: &MessageDescriptor| {
+            let message =
+                DynamicMessage::decode(root.clone(), bytes).map_err(|it| it.to_string())?;
+            let mut out = ChargedText::new(budget);
+            let written = message.serialize_with_options(&mut out.serializer(), &OPTIONS);
+            written.map_err(|error| error.to_string())?;
+            let has_unknown = message.unknown_fields().next().is_some();
+            Ok((out.finish()?, has_unknown))
+        };
+        let (mut text, has_unknown) = self.with_either_root(&mut write)?;
+        if has_unknown && text.ends_with('}') {
             let is_unknown = |number| self.root.get_field(number).is_none();
             let mut out = ChargedText::new(budget);
             wire::write_by_number(bytes, &is_unknown, &self.nested, 0, &mut out)?;
@@ -74,16 +96,19 @@ impl ProtobufSchema {
     pub(crate) fn encode(&self, text: &str, budget: &mut Budget<'_>) -> Result<Vec<u8>, String> {
         // The values of a message are up to twice as large as those of JSON.
         (0..2).try_for_each(|_| budget.spend_on_tree(text))?;
-        let mut reader = serde_json::Deserializer::from_str(text);
-        let message = DynamicMessage::deserialize(self.root.clone(), &mut reader);
-        let message = message.and_then(|message| reader.end().map(|()| message));
+        let message = self.with_either_root(&mut |root| {
+            let mut reader = serde_json::Deserializer::from_str(text);
+            let message = DynamicMessage::deserialize(root.clone(), &mut reader);
+            let message = message.and_then(|message| reader.end().map(|()| message));
+            message.map_err(|error| error.to_string())
+        });
         let hint = match self.outline {
             Some(_) if !self.nested.is_empty() || self.root.fields().len() == 0 => {
                 "; this PROTOBUF schema lacks the numbers of some fields, unlike a PROTOBUF_NATIVE schema"
             }
             _ => "",
         };
-        let message = message.map_err(|error| format!("{:.200}{hint}", error.to_string()))?;
+        let message = message.map_err(|error| format!("{error:.200}{hint}"))?;
         Ok(message.encode_to_vec())
     }
 

@@ -354,7 +354,6 @@ async fn publish(
         sends.push((to, send(message, &mut encoder, to)));
         tokio::task::coop::consume_budget().await;
     }
-    drop(encoder);
     let mut results = Vec::with_capacity(sends.len());
     for (to, send) in sends {
         let stored = match send {

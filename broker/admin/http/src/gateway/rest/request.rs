@@ -62,6 +62,10 @@ impl RestProduceRequest {
         let version = fields.integer("schemaVersion").map_err(malformed)?;
         let schemaless = fields.flag("schemaless").map_err(malformed)?;
         let notation = match fields.flag("asShown").map_err(malformed)? {
+            // Defaults can make a value far larger than its text, and only one value is charged.
+            true if count > 1 => {
+                return Err(malformed("With asShown, a request has one message".into()));
+            }
             true => Notation::Shown,
             false => Notation::Rest,
         };
