@@ -254,6 +254,8 @@ def test_an_abort_releases_the_messages_behind_a_transaction(vela, broker, clien
         assert vela(f"subscriptions peek {topic} s --json")["transaction"] == "open"
         assert vela(f"transactions abort '({name})' --json")["after"] == "aborted"
         assert vela(f"subscriptions peek {topic} s") == "behind"
+        vela(f"subscriptions skip {topic} s all --dry-run")
+        assert "would discard 1 unacknowledged message." in vela.report
         assert consumer.receive(60_000).data() == b"behind"
         eventually(lambda: vela("transactions list --json") == {"transactions": [], "omitted": 0})
         done = sending(raw, topic, b"done")

@@ -7,6 +7,7 @@
 mod ranks;
 
 use self::ranks::EntryRanks;
+use super::messages::transaction_state;
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::target::{self, TopicPathParams};
@@ -17,6 +18,7 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use vela_codec::entry::Entry;
+use vela_codec::weight::decode_abridged;
 use vela_control::scalable::StoredScalableTopic;
 use vela_engine::admin::{AdminResponse, CursorStats, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
@@ -366,6 +368,33 @@ impl CountedPartition<'_> {
         self.read(std::slice::from_ref(&entry), &[]).await.1
     }
 
+    /// Returns whether an entry belongs to an aborted transaction. `outcomes` has the answers so far.
+    async fn is_aborted(
+        &self,
+        data: &[u8],
+        rank: u64,
+        outcomes: &mut BTreeMap<(u64, u64), bool>,
+    ) -> bool {
+        let entry = Entry::parse(data).ok();
+        let entry = entry.filter(|it| it.metadata_view().is_some_and(|it| it.has_txn));
+        let metadata = entry.and_then(|it| decode_abridged(it.metadata?, 1024).ok());
+        let Some(((metadata, _), position)) = metadata.zip(self.ranks.position(rank)) else {
+            return false;
+        };
+        let id = (metadata.txnid_most_bits(), metadata.txnid_least_bits());
+        if let Some(known) = outcomes.get(&id) {
+            return *known;
+        }
+        let state = timeout_at(
+            self.deadline,
+            transaction_state(self.api, self.name, position),
+        )
+        .await;
+        *outcomes
+            .entry(id)
+            .or_insert(matches!(state, Ok(Ok(it)) if it.is_aborted))
+    }
+
     /// Reads the entries of `ranges`, or a sample of them. Returns how many entries were read, and
     /// how many messages those hold, without the acknowledged ones of the `partials`.
     async fn read(&self, ranges: &[Range<u64>], partials: &[(Position, Vec<i64>)]) -> (u64, u64) {
@@ -374,7 +403,7 @@ impl CountedPartition<'_> {
             .map(|(at, bits)| (self.ranks.before(*at), bits));
         let partials = BTreeMap::from_iter(partials);
         let stride = ranks::length(ranges).div_ceil(COUNTED_ENTRIES);
-        let (mut entries, mut messages) = (0, 0_u64);
+        let (mut entries, mut messages, mut outcomes) = (0, 0_u64, BTreeMap::new());
         for range in ranges {
             let mut start = range.start;
             while start < range.end
@@ -390,7 +419,8 @@ impl CountedPartition<'_> {
                     _ => Vec::new(),
                 };
                 for (data, rank) in all.iter().zip(start..) {
-                    let size = messages_in(data);
+                    let is_aborted = self.is_aborted(data, rank, &mut outcomes).await;
+                    let size = if is_aborted { 0 } else { messages_in(data) };
                     let open = partials.get(&rank).map(|it| unacknowledged(it, 0..size));
                     messages = messages.saturating_add(open.unwrap_or(size));
                 }

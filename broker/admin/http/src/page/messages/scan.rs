@@ -12,9 +12,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 use vela_control::ControlPlaneErrorKind;
-use vela_engine::admin::transactions::{
-    EntryTransactionState, TransactionRequest, TransactionResponse,
-};
+use vela_engine::admin::transactions::EntryTransactionState;
 use vela_engine::admin::{AdminResponse, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
@@ -149,7 +147,7 @@ fn after(position: Position) -> Position {
 
 /// The state of a message search in one partition.
 pub(super) struct PartitionSearchState<'a> {
-    api: &'a ApiState,
+    pub(super) api: &'a ApiState,
     query: &'a MessageSearchQuery,
     pub(super) name: &'a TopicName,
     unread: UnsearchedEntryRanges,
@@ -400,26 +398,6 @@ impl<'a> PartitionSearchState<'a> {
             selector_budget: Default::default(),
             lease,
         })
-    }
-
-    /// Returns whether an entry belongs to an open or to an aborted transaction.
-    pub(super) async fn transaction_state(
-        &self,
-        position: Position,
-        entry: &StoredEntry,
-    ) -> Result<EntryTransactionState, ApiError> {
-        if entry.metadata.txnid_least_bits.is_none() {
-            return Ok(EntryTransactionState::default());
-        }
-        let request = TopicRequest::Transaction(TransactionRequest::DescribeEntry {
-            position,
-            subscription: None,
-            batch_index: None,
-        });
-        match self.api.cores.ask(self.name, request).await? {
-            AdminResponse::Transaction(TransactionResponse::Entry(state)) => Ok(state),
-            other => Err(target::error(self.name, "", other)),
-        }
     }
 
     /// Returns the positions of all stored entries before `end`, the latest first.
