@@ -329,6 +329,7 @@ impl BrokerHttpClient {
                 let advice =
                     "sign in as a super user with --token, --basic-auth or --tls-certificate-file";
                 Err(match reason {
+                    Some(reason) if has_credentials => format!("{url} answers {status}: {reason}"),
                     Some(reason) => format!("{url} answers {status}: {reason}; {advice}"),
                     None if has_credentials => format!(
                         "{url} answers {status}: the credentials were not accepted; they are wrong or have expired"

@@ -110,3 +110,20 @@ def test_skipping_the_first_chunk_counts_as_discarding_the_message(programs, off
 def test_a_wrong_url_does_not_pass_for_a_missing_topic(programs):
     url = f"{programs.broker.admin}/admin/v2"
     assert b"404" in programs.run(programs.binary, "topics", "delete", "t", "--if-exists", "--admin-url", url, code=1)
+
+
+def test_a_repeated_creation_adds_the_subscription_to_the_partitions_that_lack_it(programs):
+    def vela(*words):
+        return programs.run(programs.binary, *words, "--admin-url", programs.broker.admin)
+
+    vela("topics", "create", "t", "--partitions", "2")
+    vela("subscriptions", "create", "t-partition-0", "s")
+    for _ in range(2):
+        vela("subscriptions", "create", "t", "s", "--if-not-exists")
+        vela("subscriptions", "show", "t-partition-1", "s")
+
+
+def test_text_as_shown_is_published_one_message_at_a_time(programs):
+    body = {"asShown": True, "messages": [{"payload": "a"}] * 2}
+    status, answer = admin(programs.broker, "POST", "/topics/persistent/public/default/t", body)
+    assert status == 400 and "one message" in str(answer)

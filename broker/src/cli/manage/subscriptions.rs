@@ -112,9 +112,23 @@ impl SubscriptionNameArgs {
             .into())
     }
 
+    fn is_on_all_partitions(&self, admin: &CliAdminClient) -> AdminCommandResult<bool> {
+        let count = super::topics::partitions(admin, &self.topic)?
+            .unwrap_or(0)
+            .max(1);
+        let all = super::topics::of_each_partition(admin, &self.topic, super::topics::BARE_STATS)?;
+        let own = all
+            .iter()
+            .filter_map(|(_, stats)| stats.get("subscriptions")?.get(self.name()));
+        Ok(own.count() as u64 >= count)
+    }
+
     fn create(&self, admin: &CliAdminClient, earliest: bool) -> AdminCommandResult {
         check_new(self.name())?;
-        let before = self.read_back(admin).map(|it| it.state);
+        let before = match self.is_on_all_partitions(admin) {
+            Ok(false) => Ok(None),
+            _ => self.read_back(admin).map(|it| it.state),
+        };
         let planned = match earliest {
             true => "a backlog of all stored messages".into(),
             false => backlog_state(MessageCount::default()),
