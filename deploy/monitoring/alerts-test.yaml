@@ -252,6 +252,16 @@ tests:
         eval_time: 2h
         exp_samples: [{labels: '{alertname="VelaBacklogGrowing", subscription="growing"}', value: 1}]
 
+  - name: a backlog that grows in hourly steps is reported, and one that has jumped once is not
+    interval: 5m
+    input_series:
+      - {series: 'pulsar_subscription_back_log_no_delayed{job="vela", subscription="steps"}', values: "0x11 9000x11 18000x11 27000x11 36000x11 45000x12"}
+      - {series: 'pulsar_subscription_back_log_no_delayed{job="vela", subscription="once"}', values: "0x23 90000x48"}
+    promql_expr_test:
+      - expr: count by (subscription) (max_over_time(ALERTS{alertname="VelaBacklogGrowing", alertstate="firing"}[6h]))
+        eval_time: 6h
+        exp_samples: [{labels: '{subscription="steps"}', value: 1}]
+
   - name: a broker that stays away and a subscription that stays blocked are reported, and short spells are not
     interval: 30s
     input_series:

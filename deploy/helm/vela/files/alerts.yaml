@@ -327,6 +327,11 @@ groups:
           max by (job, namespace, topic, subscription) (min_over_time(pulsar_subscription_back_log_no_delayed[15m]))
           > max by (job, namespace, topic, subscription) (min_over_time(pulsar_subscription_back_log_no_delayed[15m] offset 15m))
           > 1000
+          or
+          max by (job, namespace, topic, subscription) (min_over_time(pulsar_subscription_back_log_no_delayed[1h]))
+          > (max by (job, namespace, topic, subscription) (min_over_time(pulsar_subscription_back_log_no_delayed[1h] offset 1h))
+          > max by (job, namespace, topic, subscription) (min_over_time(pulsar_subscription_back_log_no_delayed[1h] offset 2h)))
+          > 1000
         for: 1h
         labels:
           severity: warning
