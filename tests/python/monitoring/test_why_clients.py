@@ -165,7 +165,53 @@ def test_a_flood_of_refusals_is_bounded_in_the_log_and_in_memory(make_broker):
             raw.request("LOOKUP", "LOOKUP_RESPONSE", topic=f"persistent://no/such/{number}")
     eventually(lambda: "no/such/199" in broker.http("/admin/v2/brokers/why"))
     assert json.loads(broker.http("/admin/v2/brokers/why"))["counts"] == {"stopped": 128}
-    assert broker.log(1000).count("a client is refused") == 30
+    assert broker.log(1000).count("a client is refused") == 15
+
+
+def test_refusals_on_many_partitions_leave_room_for_others(make_broker):
+    broker = make_broker(cores=1).start()
+    early, late = "persistent://early/such/topic", "persistent://late/such/topic"
+    partitions = [f"persistent://no/such/wide-partition-{number}" for number in range(150)]
+    with RawConnection(broker.host, broker.port) as raw:
+        raw.connect()
+        for name in [early, *partitions, *(f"persistent://no/such/{number}" for number in range(40)), late]:
+            raw.request("LOOKUP", "LOOKUP_RESPONSE", topic=name)
+    eventually(lambda: late in broker.log(1000))
+    topics = [it["topic"] for it in json.loads(broker.http("/admin/v2/brokers/why"))["findings"]]
+    assert early in topics and sum("wide" in it for it in topics) == 1
+    assert sum("a client is refused" in line and "wide" in line for line in broker.log(1000).splitlines()) == 1
+
+
+def test_a_request_for_redelivery_does_not_restart_a_stall(broker, make_raw, raw, topic):
+    consumers = [make_raw() for _ in TYPES]
+    for kind, each in zip(TYPES, consumers, strict=True):
+        each.subscribe(topic, kind, kind)
+        each.flow(10_000)
+    raw.producer(topic)
+    raw.publish(b"x")
+    for _ in range(3):
+        time.sleep(2.2)
+        for each in consumers:
+            each.expect("MESSAGE", skip=("ACTIVE_CONSUMER_CHANGE",))
+            each.send("REDELIVER_UNACKNOWLEDGED_MESSAGES", consumer_id=1)
+    for each in consumers:
+        each.expect("MESSAGE")
+    assert {it["subscription"] for it in findings(broker, topic) if it["reason"] == "awaiting-acks"} == set(TYPES)
+
+
+def test_an_estimate_of_unacknowledged_messages_says_so(broker, raw, topic):
+    def stats():
+        return json.loads(broker.http(admin_path(topic) + "/stats"))["subscriptions"]["sub"]
+
+    raw.subscribe(topic)
+    raw.producer(topic)
+    raw.publish_batch([b"x"] * 99)
+    raw.publish_batch([b"x"], sequence_id=100)
+    raw.flow(1000)
+    first, _ = raw.messages(2)
+    assert (stats()["unackedMessages"], "unackedEstimated" in stats()) == (100, False)
+    raw.ack(first.position)
+    eventually(lambda: stats().get("unackedEstimated") == stats()["unackedMessages"])
 
 
 def test_a_role_sees_only_its_own_clients(make_broker, vela_binary, tmp_path):

@@ -1,7 +1,6 @@
 // Changes of namespaces, topics and subscriptions. Each action says what it will do and waits for a confirmation.
 
 import { get, namespacePath, request, subscriptionPath, topicPath } from "./api.js";
-import { isUnackedRough } from "./backlog.js";
 import { forecast, forecastText, inWords, isNone, measured, roughly } from "./counts.js";
 import { checkbox, choice, confirm, field, toast } from "./dialog.js";
 import { h } from "./dom.js";
@@ -138,7 +137,7 @@ async function unacknowledged({ full, partitions }, signal) {
     .catch(() => null);
   if (!stats) return "an unknown number of unacknowledged messages";
   const rows = Object.values(stats.subscriptions);
-  const isRough = rows.some((row) => isUnackedRough({ ...row, backlogMessages: row.msgBacklog }));
+  const isRough = rows.some((row) => row.unackedEstimated);
   return `${isRough ? "≈\xa0" : ""}${plural(sum(rows, "unackedMessages"), "unacknowledged message")}`;
 }
 

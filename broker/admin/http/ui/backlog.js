@@ -36,16 +36,9 @@ export const OLDEST = {
   },
 };
 
-/**
- * Whether a row's unacknowledged messages may be an estimate. For Exclusive and Failover subscriptions, the broker
- * knows only the entries, and uses their average batch. The rows of lists have no `type`.
- */
-export const isUnackedRough = ({ type, unackedMessages: held, backlogMessages, msgBacklog }) =>
-  held > 0 && held !== backlogMessages && Math.max(held, backlogMessages) > msgBacklog && !["Shared", "Key_Shared", "QUEUE"].includes(type);
-
-/** A row that stands for subscriptions, or for a consumer of one, says itself whether it `isRough`. */
+/** For Exclusive and Failover subscriptions, the broker may estimate the number from their average batch. */
 export const unackedText = (row, format = count) =>
-  ((row.isRough ?? isUnackedRough(row)) && row.unackedMessages ? SIGNS.about : "") + format(row.unackedMessages);
+  (row.unackedEstimated && row.unackedMessages ? SIGNS.about : "") + format(row.unackedMessages);
 
 export const UNACKED = {
   label: "Unacked",
@@ -73,7 +66,7 @@ export function currentBacklog(msgBacklog, row) {
 export const totalBacklog = (rows) => ({
   backlogMessages: rows.reduce((sum, row) => sum + row.backlogMessages, 0),
   unackedMessages: sum(rows, "unackedMessages"),
-  isRough: rows.some(isUnackedRough),
+  unackedEstimated: sum(rows, "unackedEstimated"),
   backlogAgeMs: rows.reduce((most, row) => Math.max(most, row.backlogAgeMs), 0),
   backlogPrecision: ["atLeast", "about"].find((each) => rows.some((row) => row.backlogPrecision === each)),
 });

@@ -2,7 +2,7 @@
 
 import { abortButton, deleteSubscription, reset, skip } from "./actions.js";
 import { get, topicPath } from "./api.js";
-import { BACKLOG, OLDEST, UNACKED, currentBacklog, entries, isUnackedRough, totalBacklog } from "./backlog.js";
+import { BACKLOG, OLDEST, UNACKED, currentBacklog, entries, totalBacklog } from "./backlog.js";
 import { h } from "./dom.js";
 import { bytes, count, duration, parseTopic, plural, rate, sum } from "./format.js";
 import { isDeadLetterTopic, replay } from "./replay.js";
@@ -197,7 +197,7 @@ const CONNECTION = [
 ];
 
 export const consumersOf = (subscriptions) => subscriptions.flatMap((row) =>
-  row.consumers.map((each) => ({ ...each, of: row.name, isRough: isUnackedRough(row) })));
+  row.consumers.map((each) => ({ ...each, of: row.name, unackedEstimated: row.unackedEstimated })));
 
 export const CONSUMERS = [
   { label: "Consumer", text: true, cell: (row) => name(row.consumerName) },

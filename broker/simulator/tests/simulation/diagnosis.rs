@@ -330,7 +330,14 @@ fn a_subscription_lacks_permits_then_acks_then_consumers() {
         );
         client.flow(&mut world, 7, 100);
         let (entries, messages) = (5, 5);
-        let wait = only(&mut world, &WaitReason::AwaitingAcks { entries, messages });
+        let wait = only(
+            &mut world,
+            &WaitReason::AwaitingAcks {
+                entries,
+                messages,
+                is_estimate: false,
+            },
+        );
         assert_eq!(wait.since_ms, ran_out, "the oldest message counts");
         client.say(&mut world, &say::close_consumer(7, 99));
         assert_eq!(
@@ -355,7 +362,14 @@ fn traffic_does_not_hide_a_consumer_that_never_acknowledges() {
             world.advance(1000);
         }
         let (entries, messages) = (70, 70);
-        let wait = only(&mut world, &WaitReason::AwaitingAcks { entries, messages });
+        let wait = only(
+            &mut world,
+            &WaitReason::AwaitingAcks {
+                entries,
+                messages,
+                is_estimate: false,
+            },
+        );
         assert_eq!(wait.severity, WaitSeverity::Stopped);
         assert!(wait.since_ms < began + 3000);
     }

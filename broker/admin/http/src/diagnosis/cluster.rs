@@ -353,6 +353,12 @@ pub(super) async fn report(
     let (mut found, mut reports) = (of_map(&map), vec![own?]);
     for (peer, outcome) in others {
         match outcome {
+            Ok(report) if question.role.is_some() && !report.knows_roles => {
+                found.push(unreachable(
+                    &peer.name,
+                    "its version cannot tell a role's clients",
+                ));
+            }
             Ok(report) => reports.push(report),
             Err(_) if question.tenant.is_some() => found.push(unreachable(
                 &peer.name,
@@ -381,6 +387,7 @@ pub(super) async fn report(
     Ok(BrokerDiagnosisReport {
         matches,
         complete,
+        knows_roles: true,
         json,
     })
 }

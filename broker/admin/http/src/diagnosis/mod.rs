@@ -179,6 +179,9 @@ pub(crate) struct BrokerDiagnosisReport {
     matches: bool,
     /// False if a shard moved during the diagnosis, so that its topics may have been missed.
     complete: bool,
+    /// Whether the broker knows [`DiagnosisRequest::role`], which earlier versions do not.
+    #[serde(default)]
+    knows_roles: bool,
     /// The diagnosis in the JSON format of the admin API.
     json: Value,
 }
@@ -250,6 +253,7 @@ pub(crate) async fn own_report(
         return Ok(BrokerDiagnosisReport {
             matches: true,
             complete: true,
+            knows_roles: true,
             json,
         });
     }
@@ -274,6 +278,7 @@ pub(crate) async fn own_report(
     Ok(BrokerDiagnosisReport {
         matches,
         complete,
+        knows_roles: true,
         json,
     })
 }
@@ -319,7 +324,9 @@ fn rank(severity: WaitSeverity, reason: &str) -> (WaitSeverity, bool) {
         false => severity,
     };
     let is_indirect = reason == sentences::reason(&WaitReason::SharedConnection(None));
-    (severity, is_indirect)
+    // A refused client that keeps trying many topics must not hide a stall.
+    let is_refusal = reason.starts_with("refused-") || reason == "unauthorized";
+    (severity, is_indirect || is_refusal)
 }
 
 /// Returns a sort key that puts larger backlogs first. Backlogs of the same order of magnitude
@@ -404,6 +411,16 @@ impl DiagnosticFindingCollector {
                         .topic
                         .as_ref()
                         .is_some_and(|topic| topics.contains(topic.base()))
+            });
+        }
+        if filter.topic.is_none() {
+            // One partition stands for the others that have refused the same client.
+            let mut seen = BTreeSet::new();
+            refusals.retain(|DiagnosisFinding { subject, wait }| {
+                let topic = subject.topic.as_ref().map(|it| it.base().to_owned());
+                let address = subject.connection.as_ref().map(|it| it.1.clone());
+                let names = [&subject.subscription, &subject.producer].map(Clone::clone);
+                seen.insert((topic, address, names, sentences::reason(&wait.cause)))
             });
         }
         refusals.into_iter().for_each(|each| self.add(each));

@@ -52,6 +52,7 @@ pub(super) struct DashboardStatsRow {
     age_ms: u64,
     backlog_bytes: u64,
     unacked: u64,
+    unacked_estimated: u64,
     storage: u64,
     replicators: u64,
     /// Age of the oldest entry that a remote cluster has not yet confirmed, in milliseconds.
@@ -80,7 +81,7 @@ fn read_name<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> 
 /// A numeric column: its name, and the function that reads its value from a row.
 pub(super) type DashboardColumnSpec = (&'static str, fn(&DashboardStatsRow) -> f64);
 
-pub(super) const COLUMNS: [DashboardColumnSpec; 18] = [
+pub(super) const COLUMNS: [DashboardColumnSpec; 19] = [
     ("topics", |row| row.topics as f64),
     ("partitions", |row| row.partitions as f64),
     ("segments", |row| row.segments as f64),
@@ -94,6 +95,7 @@ pub(super) const COLUMNS: [DashboardColumnSpec; 18] = [
     ("backlogAgeMs", |row| row.age_ms as f64),
     ("backlogSize", |row| row.backlog_bytes as f64),
     ("unackedMessages", |row| row.unacked as f64),
+    ("unackedEstimated", |row| row.unacked_estimated as f64),
     ("storageSize", |row| row.storage as f64),
     ("msgRateIn", |row| row.rates[0]),
     ("msgRateOut", |row| row.rates[1]),
@@ -175,6 +177,7 @@ impl DashboardStatsRow {
             consumers: more.consumers,
             backlog: more.backlog,
             unacked: more.unacked,
+            unacked_estimated: more.unacked_estimated,
             storage: more.storage_size,
             counters: [
                 more.messages_in,
@@ -273,6 +276,7 @@ impl DashboardStatsRow {
         self.age_ms = self.age_ms.max(more.age_ms);
         self.backlog_bytes += more.backlog_bytes;
         self.unacked += more.unacked;
+        self.unacked_estimated += more.unacked_estimated;
         self.storage += more.storage;
         for (counter, more) in self.counters.iter_mut().zip(more.counters) {
             *counter += more;

@@ -268,7 +268,11 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
         WaitReason::SubscriptionUnacked => subscription_unacked(&used),
         WaitReason::BrokerUnacked => format!("its core has too many unacknowledged messages{used}"),
         WaitReason::SubscriptionMemory(bytes) => subscription_memory(*bytes, &used),
-        WaitReason::AwaitingAcks { messages, .. } => awaiting_acks(*messages),
+        WaitReason::AwaitingAcks {
+            messages,
+            is_estimate,
+            ..
+        } => awaiting_acks(*messages, *is_estimate),
         WaitReason::KeysDraining(name) => keys_draining(name.as_deref()),
         WaitReason::KeysUnassigned => "some keys hash to ranges that no consumer has".into(),
         WaitReason::Delayed { entries, until_ms } => delayed(*entries, *until_ms),
@@ -360,9 +364,10 @@ fn no_consumer(entries: u64, count: BacklogMessageCount) -> String {
     format!("it has a backlog of {precision}{messages} and no consumer")
 }
 
-fn awaiting_acks(count: u64) -> String {
+fn awaiting_acks(count: u64, is_estimate: bool) -> String {
     let messages = amount(count, LimitUnit::Messages);
-    format!("it has received {messages} that it has not acknowledged")
+    let about = if is_estimate { "about " } else { "" };
+    format!("it has received {about}{messages} that it has not acknowledged")
 }
 
 fn delayed(count: u64, until_ms: u64) -> String {

@@ -93,6 +93,7 @@ struct SegmentSubscriptionStats {
     backlog: u64,
     backlog_size: u64,
     unacked: u64,
+    unacked_estimated: u64,
     rate_out: f64,
     throughput_out: f64,
     draining: u32,
@@ -110,6 +111,7 @@ impl SegmentSubscriptionStats {
         self.backlog += stats.backlog;
         self.backlog_size += stats.backlog_size;
         self.unacked += stats.unacked;
+        self.unacked_estimated += stats.unacked_estimated;
         self.rate_out += stats.rate_out;
         self.throughput_out += stats.throughput_out;
         self.draining += stats
@@ -121,14 +123,21 @@ impl SegmentSubscriptionStats {
     }
 
     fn json<'a>(&self) -> LazyJsonObject<'a> {
-        LazyJsonObject::of(json!({
+        let mut fields = json!({
             "msgBacklog": self.backlog,
             "backlogSize": self.backlog_size,
             "unackedMessages": self.unacked,
             "msgRateOut": self.rate_out,
             "byteRateOut": self.throughput_out,
             "drainingBuckets": self.draining,
-        }))
+        });
+        if let Some(fields) = fields
+            .as_object_mut()
+            .filter(|_| self.unacked_estimated > 0)
+        {
+            fields.insert("unackedEstimated".into(), self.unacked_estimated.into());
+        }
+        LazyJsonObject::of(fields)
     }
 }
 

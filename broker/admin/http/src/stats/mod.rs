@@ -427,6 +427,9 @@ impl TopicStatsRenderer {
         put("msgDelayed", stats.delayed.into());
         put("msgInReplay", stats.in_replay.into());
         put("unackedMessages", stats.unacked.into());
+        if stats.unacked_estimated > 0 {
+            put("unackedEstimated", stats.unacked_estimated.into());
+        }
         put("type", stats.kind.into());
         if let Some(active) = &stats.active_consumer {
             put("activeConsumerName", active.as_str().into());

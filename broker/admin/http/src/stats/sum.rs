@@ -112,6 +112,7 @@ fn add(sum: &mut SubscriptionStats, each: &SubscriptionStats) {
     sum.filtered += each.filtered;
     sum.in_replay += each.in_replay;
     sum.unacked += each.unacked;
+    sum.unacked_estimated += each.unacked_estimated;
     sum.blocked |= each.blocked;
     sum.throttle.add(&each.throttle);
     sum.ack_ranges += each.ack_ranges;

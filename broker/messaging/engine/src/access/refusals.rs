@@ -3,7 +3,7 @@
 //! A refusal is kept on the core of its topic, which forgets it when it admits the same client,
 //! whichever connection that client then uses.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::authorization::Operation;
 use crate::admin::diagnosis::{RefusalKind, RefusedRequest};
@@ -13,14 +13,15 @@ use crate::base::time::Now;
 use crate::name::TopicName;
 
 /// Maximum number of distinct refusals that a core keeps. Beyond that, the least recently repeated
-/// one is forgotten, and first those without a topic, which need no credentials.
+/// one is forgotten: first those without a topic, which need no credentials, and then those of the
+/// tenant that has the most.
 const REFUSALS_MAX: usize = 128;
 /// How long a refusal counts as recent, in milliseconds. Clients wait up to a minute between two
 /// attempts.
 const RECENT_MS: u64 = 120_000;
 /// The period in which a core logs a refusal once, and [`LINES`] refusals in all, in milliseconds.
 const QUIET_MS: u64 = 60_000;
-const LINES: u32 = 30;
+const LINES: usize = 30;
 /// For how long the members of a V5 consumer group may refuse each other a segment, in milliseconds.
 const HANDOVER_MS: u64 = 20_000;
 
@@ -87,9 +88,16 @@ impl Refusal {
             && now.wall_ms_of(self.last_ms) < self.since_ms + HANDOVER_MS
     }
 
-    fn repeats(&self, other: &Refusal) -> bool {
+    fn tenant(&self) -> Option<&str> {
+        self.topic.as_ref().map(TopicName::tenant)
+    }
+
+    /// Whether both concern the same client and topic, though perhaps different partitions.
+    fn resembles(&self, other: &Refusal) -> bool {
+        let bases = [self, other].map(|it| it.topic.as_ref().map(TopicName::base));
         let (one, two) = (&self.who, &other.who);
-        (self.kind, &self.topic, one.request) == (other.kind, &other.topic, two.request)
+        (self.kind, one.request) == (other.kind, two.request)
+            && matches!(bases, [own, others] if own == others)
             && (&one.subscription, &one.principal) == (&two.subscription, &two.principal)
             && one.lasting_name() == two.lasting_name()
             && host(&one.address) == host(&two.address)
@@ -117,9 +125,10 @@ impl Refusal {
 #[derive(Debug, Default)]
 pub(crate) struct RefusalLog {
     recent: VecDeque<Refusal>,
-    /// The end of the period in which `lines` were logged, in monotonic milliseconds.
+    /// The end of the period of the lines in `logged`, in monotonic milliseconds.
     period_end_ms: u64,
-    lines: u32,
+    /// The tenant of each line.
+    logged: Vec<Option<Box<str>>>,
     /// The refusals that had no room in the log since its last line.
     unlogged: u64,
 }
@@ -129,24 +138,41 @@ impl RefusalLog {
     pub(crate) fn record(&mut self, mut refusal: Refusal, now: Now) {
         self.recent.retain(|it| it.is_recent(now));
         (refusal.since_ms, refusal.last_ms) = (now.wall_ms, now.ms);
-        let same = self.recent.iter().position(|it| it.repeats(&refusal));
+        let similar = self.recent.iter().filter(|it| it.resembles(&refusal));
+        refusal.quiet_until_ms = similar.map(|it| it.quiet_until_ms).max().unwrap_or(0);
+        let repeats = |it: &Refusal| it.topic == refusal.topic && it.resembles(&refusal);
+        let same = self.recent.iter().position(repeats);
         if let Some(earlier) = same.and_then(|index| self.recent.remove(index)) {
             refusal.times += earlier.times;
-            (refusal.since_ms, refusal.quiet_until_ms) = (earlier.since_ms, earlier.quiet_until_ms);
+            refusal.since_ms = earlier.since_ms;
         }
         if now.ms >= self.period_end_ms {
-            (self.period_end_ms, self.lines) = (now.ms + QUIET_MS, 0);
+            self.period_end_ms = now.ms + QUIET_MS;
+            self.logged.clear();
         }
         let is_due = now.ms >= refusal.quiet_until_ms && !refusal.is_handover(now);
-        if is_due && self.lines < LINES {
+        // The second half of the lines is for tenants that have none yet.
+        let tenant = refusal.tenant();
+        let is_first = || !self.logged.iter().any(|it| it.as_deref() == tenant);
+        let lines = self.logged.len();
+        if is_due && (lines < LINES / 2 || lines < LINES && is_first()) {
+            self.logged.push(tenant.map(Box::from));
             refusal.log(std::mem::take(&mut self.unlogged));
-            (refusal.quiet_until_ms, self.lines) = (now.ms + QUIET_MS, self.lines + 1);
+            refusal.quiet_until_ms = now.ms + QUIET_MS;
         } else if is_due {
             self.unlogged += 1;
         }
         if self.recent.len() == REFUSALS_MAX {
-            let anonymous = self.recent.iter().position(|it| it.topic.is_none());
-            self.recent.remove(anonymous.unwrap_or(0));
+            let mut counts = BTreeMap::<_, usize>::new();
+            for each in &self.recent {
+                *counts.entry(each.tenant()).or_default() += 1;
+            }
+            let largest = counts
+                .into_iter()
+                .max_by_key(|(tenant, count)| (tenant.is_none(), *count));
+            let tenant = largest.and_then(|(tenant, _)| tenant);
+            let oldest = self.recent.iter().position(|it| it.tenant() == tenant);
+            self.recent.remove(oldest.unwrap_or(0));
         }
         self.recent.push_back(refusal);
     }

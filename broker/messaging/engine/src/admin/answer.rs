@@ -364,6 +364,8 @@ pub struct SubscriptionStats {
     pub in_replay: u64,
     /// Messages delivered and not acknowledged.
     pub unacked: u64,
+    /// How many of those are an estimate.
+    pub unacked_estimated: u64,
     /// Dispatch is blocked by too many unacknowledged messages.
     pub blocked: bool,
     /// Statistics of dispatch rate throttling.

@@ -421,6 +421,8 @@ pub enum WaitReason {
         entries: u64,
         /// The consumer's unacknowledged messages.
         messages: u64,
+        /// Whether `messages` is an estimate.
+        is_estimate: bool,
     },
     /// Key hashes have moved to a new consumer, but another consumer still has unacknowledged
     /// messages for them (PIP-379). Holds its name, if that may be shown.

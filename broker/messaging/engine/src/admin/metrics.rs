@@ -184,6 +184,8 @@ pub struct MetricValues {
     pub in_replay: u64,
     /// Messages delivered and not acknowledged.
     pub unacked: u64,
+    /// How many of those are an estimate.
+    pub unacked_estimated: u64,
     /// Subscriptions or consumers that are blocked by too many unacknowledged messages.
     pub blocked: u64,
     /// Available permits of consumers.
@@ -250,6 +252,7 @@ impl MetricValues {
             (&mut self.delayed_memory, other.delayed_memory),
             (&mut self.in_replay, other.in_replay),
             (&mut self.unacked, other.unacked),
+            (&mut self.unacked_estimated, other.unacked_estimated),
             (&mut self.blocked, other.blocked),
             (&mut self.rate_limited, other.rate_limited),
             (&mut self.replicators, other.replicators),

@@ -26,6 +26,10 @@ const DROPPED_MS: u64 = 1000;
 
 /// How long a consumer may acknowledge nothing at all before it counts as stopped, in milliseconds.
 const SILENT_MS: u64 = 60_000;
+/// Many clients acknowledge a batch only as a whole, so a consumer gets this many more milliseconds
+/// for each further message of its average batch, up to this many messages.
+const BATCHED_MS: u64 = 1000;
+const BATCHED_MESSAGES: u64 = 600;
 
 /// The redelivery count from which an entry is reported as a poison message.
 const POISON_REDELIVERIES: u32 = 10;
@@ -203,13 +207,20 @@ impl Subscription {
         now: Now,
     ) -> Option<WaitDiagnosis> {
         let (_, since) = self.oldest_held(state, key, now)?;
-        let quiet_since = since.max(self.consumers[key].acked.last_wall_ms(now));
-        let severity = match quiet_since + SILENT_MS <= now.wall_ms {
+        let consumer = &self.consumers[key];
+        let quiet_since = since.max(consumer.acked.last_wall_ms(now));
+        let batch = consumer.sent.total() / consumer.sent_entries.max(1);
+        let patience = SILENT_MS + BATCHED_MS * batch.saturating_sub(1).min(BATCHED_MESSAGES);
+        let severity = match quiet_since + patience <= now.wall_ms {
             true => WaitSeverity::Stopped,
             false => WaitSeverity::Waiting,
         };
-        let (entries, messages) = (backlog.entries, self.unacked_of(state, key));
-        let cause = WaitReason::AwaitingAcks { entries, messages };
+        let (entries, (messages, is_estimate)) = (backlog.entries, self.count_unacked(state, key));
+        let cause = WaitReason::AwaitingAcks {
+            entries,
+            messages,
+            is_estimate,
+        };
         (since + STOPPED_MS <= now.wall_ms).then(|| WaitDiagnosis::new(cause, severity, since))
     }
 

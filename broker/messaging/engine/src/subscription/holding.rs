@@ -15,6 +15,8 @@ use crate::base::time::Now;
 
 /// The least time between two looks at a subscription's consumers, in milliseconds.
 const LOOK_MS: u64 = 2000;
+/// For how long an entry whose redelivery was requested is expected back, in milliseconds.
+const RETURN_MS: u64 = 5000;
 
 /// What the last look at a consumer has found.
 #[derive(Copy, Clone, Default, Debug)]
@@ -24,6 +26,16 @@ pub(super) struct HoldingSample {
     oldest: Option<(Position, u64)>,
     /// The messages and entries that it had been sent when its oldest entry was last found settled.
     sent: (u64, u64),
+    /// When it last requested a redelivery, in milliseconds since the Unix epoch.
+    returned_ms: u64,
+}
+
+/// Returns since when a consumer has only requested redeliveries, if it has. That is no progress,
+/// whichever entries it gets back.
+fn circling_since(consumer: &Consumer, now: Now) -> Option<u64> {
+    let (_, since) = consumer.holding.oldest?;
+    let is_silent = consumer.acked.last_wall_ms(now) <= since;
+    (is_silent && consumer.holding.returned_ms >= since).then_some(since)
 }
 
 fn last_activity_ms(consumer: &Consumer, now: Now) -> u64 {
@@ -40,6 +52,12 @@ impl Subscription {
         }
     }
 
+    /// Must be called before a consumer's messages are taken back at its request.
+    pub(crate) fn note_redelivery(&mut self, state: &TopicState, key: ConsumerKey, now: Now) {
+        self.watch_holdings(state, now);
+        self.consumers[key].holding.returned_ms = now.wall_ms;
+    }
+
     #[cold]
     fn look_at_holdings(&mut self, state: &TopicState, now: Now) {
         self.next_look_ms = now.ms + LOOK_MS;
@@ -47,9 +65,8 @@ impl Subscription {
             let oldest = self.oldest_held(state, key, now);
             let consumer = &mut self.consumers[key];
             let before = consumer.holding.oldest;
-            // A request for redelivery is no progress: the entry may be about to come back.
-            let acked_ms = consumer.acked.last_wall_ms(now);
-            if oldest.is_none() && before.is_some_and(|(_, since)| acked_ms < since) {
+            let is_expected = now.wall_ms < consumer.holding.returned_ms + RETURN_MS;
+            if oldest.is_none() && is_expected && circling_since(consumer, now).is_some() {
                 continue;
             }
             if oldest.is_none() || (before.is_some() && before != oldest) {
@@ -85,16 +102,22 @@ impl Subscription {
         };
         let consumer = &self.consumers[key];
         let known = consumer.holding.oldest.filter(|(at, _)| *at == oldest);
-        Some(known.unwrap_or((oldest, last_activity_ms(consumer, now))))
+        let since = (known.map(|(_, since)| since)).or_else(|| circling_since(consumer, now));
+        Some((oldest, since.unwrap_or(last_activity_ms(consumer, now))))
     }
 
     /// Returns the number of messages that a consumer has received and not acknowledged.
+    pub(crate) fn unacked_of(&self, state: &TopicState, key: ConsumerKey) -> u64 {
+        self.count_unacked(state, key).0
+    }
+
+    /// Returns that number, and whether it is an estimate.
     ///
     /// Exclusive and Failover subscriptions keep no record of each delivery. Their number of entries
     /// is exact, and the size of those batches is the average of the deliveries that they are among.
-    pub(crate) fn unacked_of(&self, state: &TopicState, key: ConsumerKey) -> u64 {
+    pub(super) fn count_unacked(&self, state: &TopicState, key: ConsumerKey) -> (u64, bool) {
         if !self.holds_all_read(key) {
-            return self.entries.held().unacked_of(key);
+            return (self.entries.held().unacked_of(key), false);
         }
         let (acks, consumer) = (self.acks(state), &self.consumers[key]);
         let through = |at| acks.backlog(&state.ledgers, acks.mark_delete().max(at));
@@ -116,16 +139,20 @@ impl Subscription {
             (count as f64 * messages as f64 / entries.max(1) as f64).round() as u64
         };
         let older = entries.saturating_sub(recent.1).min(earlier.1);
-        messages + share(entries.min(recent.1), recent) + share(older, earlier)
+        let is_whole = [0, recent.1, all.1].contains(&entries);
+        let is_exact = (is_whole || all.0 == all.1) && consumer.sent_chunks.total() == 0;
+        let count = messages + share(entries.min(recent.1), recent) + share(older, earlier);
+        (count, !is_exact)
     }
 
-    /// Returns the number of messages that all consumers have received and not acknowledged.
-    pub(crate) fn unacked(&self, state: &TopicState) -> u64 {
-        match &self.dispatcher {
-            Dispatcher::Single { single, .. } => {
-                single.active().map_or(0, |it| self.unacked_of(state, it))
-            }
-            _ => self.entries.held().unacked(),
-        }
+    /// Returns the number of messages that all consumers have received and not acknowledged, and how
+    /// many of them are estimated.
+    pub(crate) fn unacked(&self, state: &TopicState) -> (u64, u64) {
+        let Dispatcher::Single { single, .. } = &self.dispatcher else {
+            return (self.entries.held().unacked(), 0);
+        };
+        let found = single.active().map(|it| self.count_unacked(state, it));
+        let (count, is_estimate) = found.unwrap_or_default();
+        (count, if is_estimate { count } else { 0 })
     }
 }

@@ -373,7 +373,7 @@ impl Check<'_> {
                 replicated = false, durable = name != READER;
             rates: drop_rate rate_out throughput_out redeliver_rate ack_rate chunk_rate expire_rate expired_lately;
             below: delayed delayed_memory in_replay blocked consumers throttle;
-            others: kind filtered allow_out_of_order key_shared_mode properties messages_out bytes_out expired
+            others: unacked_estimated kind filtered allow_out_of_order key_shared_mode properties messages_out bytes_out expired
                 last_expired_ms last_consumed_ms last_acked_ms last_flow_ms last_advanced_ms
         }
         assert_eq!(consumers.len(), own().count(), "{when}");
@@ -480,7 +480,7 @@ impl Check<'_> {
                 consumers = sub.consumers.len() as u64, storage_size = topic.storage_size, backlog = sub.backlog,
                 backlog_size = durable * sub.backlog_size, oldest_ms = durable * sub.oldest_ms.max(0) as u64,
                 delayed = sub.delayed, delayed_memory = sub.delayed_memory, in_replay = sub.in_replay,
-                unacked = sub.unacked, blocked = u64::from(sub.blocked), coordinator = None,
+                unacked = sub.unacked, unacked_estimated = sub.unacked_estimated, blocked = u64::from(sub.blocked), coordinator = None,
                 permits = sub.consumers.iter().map(|it| it.permits).sum::<i64>();
             rates: rate_in throughput_in rate_out throughput_out read_rate redeliver_rate ack_rate expire_rate drop_rate;
             below: transactions writes throttle replication;

@@ -151,6 +151,7 @@ fn consumers(survey: &ClientSurvey) -> Vec<Value> {
                 let counts = json!({
                     "type": own.get("type"),
                     "unacknowledged": client.sum("unackedMessages"),
+                    "unacknowledgedIsEstimate": number(own, "unackedEstimated") > 0,
                     "delivered": client.sum("msgOutCounter"),
                 });
                 joined(
@@ -211,6 +212,12 @@ pub(super) fn for_people(row: &Value) -> Value {
         if number(lag, "messages") > 0 && row.get("oldestSeconds") == Some(&Value::Null) {
             forms.push(("oldestSeconds", UNKNOWN.into()));
         }
+    }
+    if row.get("unacknowledgedIsEstimate") == Some(&Value::Bool(true)) {
+        forms.push((
+            "unacknowledged",
+            format!("~{}", number(row, "unacknowledged")),
+        ));
     }
     if row.get("name") == Some(&Value::Null) {
         forms.push(("name", "(none)".into()));

@@ -278,7 +278,7 @@ fn of_subscription(
             });
         }
     }
-    metrics.unacked = sub.unacked(state);
+    (metrics.unacked, metrics.unacked_estimated) = sub.unacked(state);
     metrics.blocked = sub.blocked.into();
     metrics.throttle = sub
         .throttle

@@ -237,7 +237,7 @@ fn of_subscription(
         }
         stats.consumers.push(each);
     }
-    stats.unacked = sub.unacked(state);
+    (stats.unacked, stats.unacked_estimated) = sub.unacked(state);
     stats.blocked = sub.blocked;
     stats.throttle = sub.throttle_stats();
 }

@@ -404,6 +404,7 @@ impl Topic {
         ids: Option<Vec<Position>>,
         epoch: Option<u64>,
     ) {
+        self.subs[key].note_redelivery(&self.state, consumer, cx.now);
         let from = self.subs[key].mark_delete(&self.state);
         if self.is_persistent() && self.subs[key].redeliver(cx.engine, from, consumer, ids, epoch) {
             self.mark_dirty(cx.dirty);
