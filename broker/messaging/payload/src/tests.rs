@@ -421,3 +421,27 @@ fn a_web_of_imports_is_refused_before_the_library_walks_it() {
     let schema = importing(vec![message("M", Vec::new())], 90);
     assert!(PayloadSchema::parse(&schema, &mut |_| true).is_err());
 }
+
+#[test]
+fn encoding_charges_what_the_library_spends_on_each_value() {
+    let choices = (1..=500).map(|number| FieldDescriptorProto {
+        oneof_index: Some(0),
+        ..field(&format!("f{number}"), number, Type::Bool, None)
+    });
+    let mut wide = message("M", choices.collect());
+    wide.oneof_decl.push(OneofDescriptorProto {
+        name: Some("choice".into()),
+        options: None,
+    });
+    let text = format!("[{}1]", r#"{"f1":true},"#.repeat(10_000));
+    let error = encoded(&parse(&native(vec![wide])), &text).unwrap_err();
+    assert!(error.ends_with("too much work"), "{error}");
+
+    let schema = parse(&native(vec![
+        message("M", Vec::new()),
+        message("Value", Vec::new()),
+    ]));
+    let text = format!("[{}1]", "1,".repeat(10_000));
+    let refused = schema.encode(None, &text, Notation::Shown, &mut |bytes| bytes < 7_000_000);
+    assert!(refused.unwrap_err().contains("not enough memory"));
+}

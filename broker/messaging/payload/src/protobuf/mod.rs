@@ -93,9 +93,24 @@ impl ProtobufSchema {
         Ok(text)
     }
 
-    pub(crate) fn encode(&self, text: &str, budget: &mut Budget<'_>) -> Result<Vec<u8>, String> {
+    /// Charges the most that the library can spend on a text.
+    fn charge_text(&self, text: &str, budget: &mut Budget<'_>) -> Result<(), String> {
         // The values of a message are up to twice as large as those of JSON.
         (0..2).try_for_each(|_| budget.spend_on_tree(text))?;
+        let count = |bytes: &[u8]| text.bytes().filter(|it| bytes.contains(it)).count();
+        let pool = self.root.parent_pool();
+        // Each value within a `Struct` is a message of its own.
+        if pool.get_message_by_name("google.protobuf.Value").is_some() {
+            budget.spend(1024 * count(b",:["))?;
+            budget.work(256 * count(b",:["))?;
+        }
+        // Setting a field of a oneof clears each of the others.
+        let widest = |it: MessageDescriptor| it.oneofs().map(|it| it.fields().len()).max();
+        budget.work(8 * pool.all_messages().filter_map(widest).max().unwrap_or(0) * count(b":"))
+    }
+
+    pub(crate) fn encode(&self, text: &str, budget: &mut Budget<'_>) -> Result<Vec<u8>, String> {
+        self.charge_text(text, budget)?;
         let message = self.with_either_root(&mut |root| {
             let mut reader = serde_json::Deserializer::from_str(text);
             let message = DynamicMessage::deserialize(root.clone(), &mut reader);
