@@ -13,7 +13,10 @@ WAITED_SECONDS = 4.5
 #: An acknowledgment may need so long to reach the broker.
 ACK_SECONDS = 3
 #: The reasons that blame a consumer, with their states.
-BLAMING = {("awaiting-acks", "waiting"), ("awaiting-acks", "stopped"), ("no-permits", "stopped"), ("consumer-unacked", "stopped")}
+BLAMING = {
+    ("awaiting-acks", "waiting"), ("awaiting-acks", "slowed"), ("awaiting-acks", "stopped"), ("no-permits", "stopped"),
+    ("consumer-unacked", "stopped"),
+}
 #: A client that reconnects can meet its own earlier connection, and its library hides that refusal.
 OF_RECONNECTS = ("refused-busy", "refused-fenced")
 

@@ -170,7 +170,7 @@ def test_a_flood_of_refusals_is_bounded_in_the_log_and_in_memory(make_broker):
 
 def test_refusals_on_many_partitions_leave_room_for_others(make_broker):
     broker = make_broker(cores=1).start()
-    early, late = "persistent://early/such/topic", "persistent://late/such/topic"
+    early, late = "persistent://no/such/early", "persistent://late/such/topic"
     partitions = [f"persistent://no/such/wide-partition-{number}" for number in range(150)]
     with RawConnection(broker.host, broker.port) as raw:
         raw.connect()

@@ -370,8 +370,18 @@ fn traffic_does_not_hide_a_consumer_that_never_acknowledges() {
                 is_estimate: false,
             },
         );
-        assert_eq!(wait.severity, WaitSeverity::Stopped);
+        assert_eq!(wait.severity, WaitSeverity::Slowed);
         assert!(wait.since_ms < began + 3000);
+        for number in 70..100 {
+            client.publish(&mut world, 1, number, "x");
+            world.advance(20_000);
+        }
+        let cause = WaitReason::AwaitingAcks {
+            entries: 100,
+            messages: 100,
+            is_estimate: false,
+        };
+        assert_eq!(only(&mut world, &cause).severity, WaitSeverity::Stopped);
     }
 }
 

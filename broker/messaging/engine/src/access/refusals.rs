@@ -16,6 +16,9 @@ use crate::name::TopicName;
 /// one is forgotten: first those without a topic, which need no credentials, and then those of the
 /// tenant that has the most.
 const REFUSALS_MAX: usize = 128;
+/// Maximum number of partitions of one topic for which a client's refusals are kept. Beyond that, the
+/// newest replaces the oldest.
+const PARTITIONS_MAX: usize = 8;
 /// How long a refusal counts as recent, in milliseconds. Clients wait up to a minute between two
 /// attempts.
 const RECENT_MS: u64 = 120_000;
@@ -161,6 +164,12 @@ impl RefusalLog {
             refusal.quiet_until_ms = now.ms + QUIET_MS;
         } else if is_due {
             self.unlogged += 1;
+        }
+        let mut similar = (self.recent.iter().enumerate()).filter(|(_, it)| it.resembles(&refusal));
+        if let Some((oldest, _)) = similar.next()
+            && similar.count() + 1 >= PARTITIONS_MAX
+        {
+            self.recent.remove(oldest);
         }
         if self.recent.len() == REFUSALS_MAX {
             let mut counts = BTreeMap::<_, usize>::new();

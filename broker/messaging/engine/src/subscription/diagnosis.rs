@@ -24,12 +24,11 @@ use vela_log::{Position, TopicState};
 /// How long a dropped message of a non-persistent topic counts as deliverable, in milliseconds.
 const DROPPED_MS: u64 = 1000;
 
-/// How long a consumer may acknowledge nothing at all before it counts as stopped, in milliseconds.
-const SILENT_MS: u64 = 60_000;
-/// Many clients acknowledge a batch only as a whole, so a consumer gets this many more milliseconds
-/// for each further message of its average batch, up to this many messages.
-const BATCHED_MS: u64 = 1000;
-const BATCHED_MESSAGES: u64 = 600;
+/// How long a consumer may acknowledge nothing at all before it counts as slowed, and as stopped, in
+/// milliseconds. A healthy one can be silent for minutes, while it works through a large batch or
+/// through the messages of another partition.
+const QUIET_MS: u64 = 60_000;
+const SILENT_MS: u64 = 600_000;
 
 /// The redelivery count from which an entry is reported as a poison message.
 const POISON_REDELIVERIES: u32 = 10;
@@ -209,11 +208,10 @@ impl Subscription {
         let (_, since) = self.oldest_held(state, key, now)?;
         let consumer = &self.consumers[key];
         let quiet_since = since.max(consumer.acked.last_wall_ms(now));
-        let batch = consumer.sent.total() / consumer.sent_entries.max(1);
-        let patience = SILENT_MS + BATCHED_MS * batch.saturating_sub(1).min(BATCHED_MESSAGES);
-        let severity = match quiet_since + patience <= now.wall_ms {
-            true => WaitSeverity::Stopped,
-            false => WaitSeverity::Waiting,
+        let severity = match now.wall_ms.saturating_sub(quiet_since) {
+            ..QUIET_MS => WaitSeverity::Waiting,
+            QUIET_MS..SILENT_MS => WaitSeverity::Slowed,
+            SILENT_MS.. => WaitSeverity::Stopped,
         };
         let (entries, (messages, is_estimate)) = (backlog.entries, self.count_unacked(state, key));
         let cause = WaitReason::AwaitingAcks {

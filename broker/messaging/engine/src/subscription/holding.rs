@@ -139,7 +139,7 @@ impl Subscription {
             (count as f64 * messages as f64 / entries.max(1) as f64).round() as u64
         };
         let older = entries.saturating_sub(recent.1).min(earlier.1);
-        let is_whole = [0, recent.1, all.1].contains(&entries);
+        let is_whole = [0, all.1].contains(&entries);
         let is_exact = (is_whole || all.0 == all.1) && consumer.sent_chunks.total() == 0;
         let count = messages + share(entries.min(recent.1), recent) + share(older, earlier);
         (count, !is_exact)
