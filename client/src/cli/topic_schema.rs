@@ -92,10 +92,8 @@ impl LatestSchema {
             }) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let parsed = parse(&info).map_err(Error::Schema)?;
-        parsed
-            .check_notation(Notation::Shown)
-            .map_err(Error::Schema)?;
+        let parsed = PayloadSchema::for_encoding(&info.to_proto(), Notation::Shown, &mut |_| true);
+        let parsed = parsed.map_err(Error::Schema)?;
         Ok(Some(Self { info, parsed }))
     }
 

@@ -39,6 +39,22 @@ pub enum Notation {
     Rest,
 }
 
+impl Notation {
+    fn check(self, kind: SchemaType) -> Result<(), String> {
+        use SchemaType::{AutoConsume, External, KeyValue, Protobuf, ProtobufNative};
+        let name = kind.name();
+        match (self, kind) {
+            (Self::Rest, Protobuf | ProtobufNative | KeyValue | AutoConsume | External) => Err(
+                format!("REST produce cannot encode messages of the schema type {name}"),
+            ),
+            (Self::Shown, KeyValue | AutoConsume | External) => {
+                Err(format!("Text cannot be encoded as the schema type {name}"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 /// A parsed schema. The default stands for a topic without one.
 #[derive(Default)]
 pub struct PayloadSchema {
@@ -88,6 +104,25 @@ impl PayloadSchema {
             &Schema::from_wire(schema).map_err(|it| it.to_string())?,
             reserve,
         )
+    }
+
+    /// Like [`Self::from_wire`], for a schema whose values are to be written in `notation`.
+    ///
+    /// # Errors
+    /// As there, and if the notation cannot express the schema's values.
+    pub fn for_encoding(
+        schema: &vela_proto::Schema,
+        notation: Notation,
+        reserve: ReserveMemory<'_>,
+    ) -> Result<Self, String> {
+        let schema = Schema::from_wire(schema).map_err(|it| it.to_string())?;
+        if schema.kind == SchemaType::KeyValue {
+            let (key, value) = schema.key_and_value().map_err(|it| it.to_string())?;
+            notation.check(key.kind).and(notation.check(value.kind))?;
+        } else {
+            notation.check(schema.kind)?;
+        }
+        Self::parse(&schema, reserve)
     }
 
     /// Parses a schema. `reserve` is asked for the memory that the result takes.
@@ -164,15 +199,6 @@ impl PayloadSchema {
             is_null: value.is_none(),
             problem,
         })
-    }
-
-    /// Checks that values of this schema can be written in a notation.
-    ///
-    /// # Errors
-    /// They cannot.
-    pub fn check_notation(&self, notation: Notation) -> Result<(), String> {
-        let key = self.key.as_ref().map(|it| &it.schema);
-        (key.into_iter().chain([&self.value])).try_for_each(|it| it.check_notation(notation))
     }
 
     /// Encodes a message. Only a schema that [has a key](Self::has_key) uses `key`.

@@ -83,26 +83,6 @@ impl ValueSchema {
         }))
     }
 
-    pub(crate) fn check_notation(&self, notation: Notation) -> Result<(), String> {
-        let name = self.kind.name();
-        match self.kind {
-            SchemaType::Protobuf | SchemaType::ProtobufNative if notation == Notation::Shown => {
-                Ok(())
-            }
-            SchemaType::Protobuf
-            | SchemaType::ProtobufNative
-            | SchemaType::KeyValue
-            | SchemaType::AutoConsume
-            | SchemaType::External => Err(match notation {
-                Notation::Rest => {
-                    format!("REST produce cannot encode messages of the schema type {name}")
-                }
-                Notation::Shown => format!("Text cannot be encoded as the schema type {name}"),
-            }),
-            _ => Ok(()),
-        }
-    }
-
     pub(crate) fn encode(
         &self,
         text: &str,

@@ -78,8 +78,8 @@ impl RestPayloadEncoder {
         notation: Notation,
         [mut lease, value_lease]: [HttpMemoryReservation; 2],
     ) -> Result<Self, String> {
-        let schema = PayloadSchema::from_wire(&schema.to_proto(), &mut lease.reserver())?;
-        schema.check_notation(notation)?;
+        let schema =
+            PayloadSchema::for_encoding(&schema.to_proto(), notation, &mut lease.reserver())?;
         Ok(Self {
             schema,
             notation,
