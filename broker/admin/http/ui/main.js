@@ -54,7 +54,8 @@ let current = {};
 /** The tenant that the lists show; empty for all. */
 let tenant = "";
 let loading, refreshTimer, typingTimer;
-let signingIn = false;
+/** The promise of the sign-in dialog, while that is open. */
+let signingIn = null;
 
 function navigate() {
   const [, name = "", query] = /^#\/(\w*)\??(.*)$/s.exec(location.hash) ?? [];
@@ -198,8 +199,7 @@ function refreshIfWatched() {
 
 async function askForCredentials() {
   if (signingIn) return;
-  signingIn = true;
-  const accepted = await confirm({
+  const own = confirm({
     title: "Sign in",
     text: [
       isSignedIn() && "Your credentials have expired, or do not allow this view. ",
@@ -215,7 +215,9 @@ async function askForCredentials() {
     verb: "Sign in",
     run: signIn,
   });
-  signingIn = false;
+  signingIn = own;
+  const accepted = await own;
+  if (signingIn === own) signingIn = null;
   if (!accepted) return;
   clearPage();
   navigate();
@@ -274,6 +276,8 @@ addEventListener("keydown", (event) => {
 addEventListener("hashchange", () => {
   clearTimeout(typingTimer);
   closeDialogs();
+  // The new view may be denied before the browser reports that the dialog has closed.
+  signingIn = null;
   navigate();
 });
 addEventListener("changed", refresh);
