@@ -56,6 +56,11 @@ STATUS_DIFFERS = {
     779: (204, "topics without the subscription are passed over; Pulsar fails"),
     918: (204, "replication_clusters null counts as not given; Pulsar fails"),
 }
+# Only Vela counts the unacknowledged messages of Exclusive and Failover subscriptions.
+UNACKED = {
+    ".subscriptions.excl.unackedMessages: 10, not 0", ".subscriptions.excl.consumers[0].unackedMessages: 10, not 0",
+    ".subscriptions.fail.unackedMessages: 20, not 0", ".subscriptions.fail.consumers[1].unackedMessages: 20, not 0",
+}
 
 # Fields that depend on the moment, the client or the way of storing: of the same type, whatever their value.
 VOLATILE = {
@@ -292,6 +297,9 @@ def test_recorded_calls_are_answered_as_recorded(make_broker):
                 assert status == 204, "what only Vela makes must go again"
             continue
         found = replay.compare(call)
+        if number in (474, 476):
+            assert UNACKED & set(found), number
+            found = [text for text in found if text not in UNACKED]
         if number in DIFFERS:
             failures += [f"{number} {call['path']}: {text}" for text in found if text.startswith("status")]
             continue

@@ -247,9 +247,7 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
         WaitReason::SlowDisk => "a write to the log has not finished".into(),
         WaitReason::LogFailed(_) => "messages cannot be stored".into(),
         WaitReason::TopicRate(Some(_)) => format!("the topic is at its publish rate limit{rate}"),
-        WaitReason::TopicRate(None) | WaitReason::SharedConnection(None) => {
-            "the connection has exceeded a topic's publish rate limit".into()
-        }
+        WaitReason::TopicRate(None) | WaitReason::SharedConnection(None) => CONNECTION_RATE.into(),
         WaitReason::GroupRate(name) => group_rate(name.as_deref(), &rate),
         WaitReason::BrokerRate => format!("the broker is at its publish rate limit{rate}"),
         WaitReason::SharedConnection(Some(topic)) => shared_connection(topic, &rate),
@@ -303,6 +301,7 @@ pub(super) fn cause(wait: &WaitDiagnosis) -> String {
     }
 }
 
+const CONNECTION_RATE: &str = "the connection has exceeded a topic's publish rate limit";
 const MIGRATING: &str = "its producers migrate only when its replicators have caught up";
 const READING: &str = "its next message is still being read from the disk or the bucket";
 

@@ -1,7 +1,9 @@
 //! Aggregates the stats of partitions into the stats of their partitioned topic.
 
 use super::replication;
-use vela_engine::admin::{BacklogQuotaStats, ProducerStats, SubscriptionStats, TopicStats};
+use vela_engine::admin::{
+    BacklogQuotaStats, ConsumerStats, ProducerStats, SubscriptionStats, TopicStats,
+};
 
 pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
     let mut sum = TopicStats {
@@ -70,6 +72,22 @@ fn add_quota(sum: &mut BacklogQuotaStats, each: &BacklogQuotaStats) {
     sum.oldest = oldest.min_by_key(|(_, at)| *at).cloned();
 }
 
+fn add_consumer(known: &mut ConsumerStats, consumer: &ConsumerStats) {
+    known.rate_out += consumer.rate_out;
+    known.throughput_out += consumer.throughput_out;
+    known.messages_out += consumer.messages_out;
+    known.bytes_out += consumer.bytes_out;
+    known.redeliver_rate += consumer.redeliver_rate;
+    known.ack_rate += consumer.ack_rate;
+    known.chunk_rate += consumer.chunk_rate;
+    known.permits += consumer.permits;
+    known.unacked += consumer.unacked;
+    known.blocked |= consumer.blocked;
+    known.last_consumed_ms = known.last_consumed_ms.max(consumer.last_consumed_ms);
+    known.last_acked_ms = known.last_acked_ms.max(consumer.last_acked_ms);
+    known.last_flow_ms = known.last_flow_ms.max(consumer.last_flow_ms);
+}
+
 fn add(sum: &mut SubscriptionStats, each: &SubscriptionStats) {
     let first = sum.kind.is_empty();
     if first || sum.kind == "None" {
@@ -122,21 +140,7 @@ fn add(sum: &mut SubscriptionStats, each: &SubscriptionStats) {
             .iter_mut()
             .find(|known| known.name == consumer.name)
         {
-            Some(known) => {
-                known.rate_out += consumer.rate_out;
-                known.throughput_out += consumer.throughput_out;
-                known.messages_out += consumer.messages_out;
-                known.bytes_out += consumer.bytes_out;
-                known.redeliver_rate += consumer.redeliver_rate;
-                known.ack_rate += consumer.ack_rate;
-                known.chunk_rate += consumer.chunk_rate;
-                known.permits += consumer.permits;
-                known.unacked += consumer.unacked;
-                known.blocked |= consumer.blocked;
-                known.last_consumed_ms = known.last_consumed_ms.max(consumer.last_consumed_ms);
-                known.last_acked_ms = known.last_acked_ms.max(consumer.last_acked_ms);
-                known.last_flow_ms = known.last_flow_ms.max(consumer.last_flow_ms);
-            }
+            Some(known) => add_consumer(known, consumer),
             None => sum.consumers.push(consumer.clone()),
         }
     }

@@ -372,13 +372,15 @@ impl Check<'_> {
                 active_consumer = own().find(|(_, it)| it.is_active).map(|(id, _)| id.to_string()),
                 replicated = false, durable = name != READER;
             rates: drop_rate rate_out throughput_out redeliver_rate ack_rate chunk_rate expire_rate expired_lately;
-            below: delayed delayed_memory in_replay blocked consumers throttle;
-            others: unacked_estimated kind filtered allow_out_of_order key_shared_mode properties messages_out bytes_out expired
+            below: delayed delayed_memory in_replay blocked consumers throttle unacked_estimated;
+            others: kind filtered allow_out_of_order key_shared_mode properties messages_out bytes_out expired
                 last_expired_ms last_consumed_ms last_acked_ms last_flow_ms last_advanced_ms
         }
         assert_eq!(consumers.len(), own().count(), "{when}");
-        consumers.iter().for_each(|it| self.consumer(it, backlog));
-        self.blocked(*blocked, stats.unacked, 2 * MAX_UNACKED);
+        let is_estimate = *unacked_estimated > 0;
+        assert!(!is_estimate || name == "failover", "{when}");
+        (consumers.iter()).for_each(|it| self.consumer(it, backlog, read, is_estimate));
+        self.blocked(name, *blocked, stats.unacked, 2 * MAX_UNACKED);
         let has_unread = run.txn.is_none() && backlog.range(read..).next().is_some();
         let is_ready = !blocked && consumers.iter().any(|it| it.permits > 0 && !it.blocked);
         self.throttle(throttle, name == "shared" && has_unread && is_ready);
@@ -412,7 +414,13 @@ impl Check<'_> {
         assert!(*delayed_memory == 0 || !consumers.is_empty(), "{when}");
     }
 
-    fn consumer(&self, stats: &ConsumerStats, backlog: &Backlog) {
+    fn consumer(
+        &self,
+        stats: &ConsumerStats,
+        backlog: &Backlog,
+        read: Position,
+        is_estimate: bool,
+    ) {
         fields! { self, ConsumerStats = stats;
             gauges: ; rates: rate_out throughput_out redeliver_rate ack_rate chunk_rate;
             below: name permits unacked blocked draining key_ranges drains;
@@ -429,7 +437,8 @@ impl Check<'_> {
             .sum();
         let trimmed = own.held.iter().filter(|at| !self.stored.contains(at));
         let right = match own.subscription {
-            "failover" => 0..=0,
+            "failover" if !own.is_active => 0..=0,
+            "failover" => self.unacked_of_failover(&own.held, backlog, read, is_estimate),
             // A reader holds entries of a trimmed ledger until it acknowledges them.
             READER => {
                 held..=held
@@ -440,7 +449,7 @@ impl Check<'_> {
             _ => held..=held,
         };
         assert!(right.contains(unacked), "{when}: {right:?}, {stats:?}");
-        self.blocked(*blocked, *unacked, MAX_UNACKED);
+        self.blocked(own.subscription, *blocked, *unacked, MAX_UNACKED);
         // Permits that a blocked consumer grants are held back and not reported.
         let least = if *blocked {
             i64::MIN
@@ -459,10 +468,32 @@ impl Check<'_> {
         );
     }
 
+    /// Any redelivery takes back all entries from `read` on. The others count in full, even if a
+    /// transaction has reserved their messages.
+    fn unacked_of_failover(
+        &self,
+        held: &[Position],
+        backlog: &Backlog,
+        read: Position,
+        is_estimate: bool,
+    ) -> std::ops::RangeInclusive<u64> {
+        let size = |at| u64::from(self.run.sent[at].messages.count_ones());
+        let entries = || backlog.range(..read);
+        if is_estimate {
+            return 1..=entries().count() as u64
+                * self.run.sent.keys().map(size).max().unwrap_or(0);
+        }
+        let own = entries().filter(|(at, _)| held.contains(at));
+        own.map(|(_, left)| u64::from(left.count_ones())).sum()
+            ..=entries().map(|(at, _)| size(at)).sum()
+    }
+
     /// Checks a `blocked` flag against the unacked count. Between half the limit and the limit,
     /// either value is valid.
-    fn blocked(&self, blocked: bool, unacked: u64, limit: u64) {
-        let is_right = if blocked {
+    fn blocked(&self, subscription: &str, blocked: bool, unacked: u64, limit: u64) {
+        let is_right = if subscription == "failover" {
+            !blocked
+        } else if blocked {
             unacked >= limit / 2
         } else {
             unacked < limit
