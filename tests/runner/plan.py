@@ -273,7 +273,7 @@ LONG = {
              given(pytest("tests/python/storage/test_crash.py"), TEST_ENV_VELA_IO_URING="off"), needs="crash"),
         Step("go-two-cores", "`go` on two cores, after `go vet`",
              given("tests/go/run -v", TEST_ENV_VELA_CORES=2), Kind.COMPILES, "go", lock="go"),
-        Step("page-whole", "all of `page`", pytest("tests/page"), needs="page"),
+        Step("page-whole", "all of `page`", pytest("tests/page"), needs="page applications", after=AFTER_DOWNLOADS),
         Step("tools-whole", "all of `tools`", f"tests/tools/run {REPORT} -k test_tools", needs="tools"),
         Step("monitoring", "rates in Prometheus, under more than a minute of load",
              given(pytest("tests/deploy/test_monitoring.py"), VELA_LOAD_SECONDS=70), Kind.TIMED, "deploy",
