@@ -38,9 +38,10 @@ async def reject_until_dead(broker, folder, language):
 
 
 @pytest.mark.long
-@pytest.mark.skipif("JAVA_HOME" not in os.environ, reason="needs the drivers of `scripts/test downloads`")
 @pytest.mark.parametrize("language", ["java", "go"])
 def test_a_dead_letter_of_another_library_is_shown_and_replayed(page, broker, client, tmp_path, monkeypatch, language):
+    if "JAVA_HOME" not in os.environ:
+        pytest.skip("needs the drivers of `scripts/test downloads`")
     monkeypatch.syspath_prepend(ROOT / "tests")
     make_partitions(broker, JOBS, 1)
     for topic in JOBS, DEAD:
