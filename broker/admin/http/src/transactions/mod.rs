@@ -3,7 +3,7 @@
 mod coordinators;
 mod topics;
 
-pub(super) use self::topics::{entry_state, put_counts};
+pub(super) use self::topics::{entry_state, partition_entry_state, put_counts};
 
 use crate::response::{self, ApiError};
 use crate::routes::AuthorizedRoutes;

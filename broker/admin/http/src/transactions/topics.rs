@@ -94,16 +94,38 @@ pub(crate) async fn entry_state(
     subscription: Option<&str>,
     batch_index: Option<u32>,
 ) -> Result<EntryTransactionState, ApiError> {
-    let subscription = subscription.map(str::to_owned);
-    let request = TransactionRequest::DescribeEntry {
+    target.reject_partitioned(PARTITIONED)?;
+    let state = describe_entry(api, &target.name, position, subscription, batch_index).await?;
+    state.map_err(|other| target.error(other))
+}
+
+/// Returns the transaction state of an entry of one partition.
+pub(crate) async fn partition_entry_state(
+    api: &ApiState,
+    partition: &TopicName,
+    position: Position,
+) -> Result<EntryTransactionState, ApiError> {
+    let state = describe_entry(api, partition, position, None, None).await?;
+    state.map_err(|other| crate::target::error(partition, "", other))
+}
+
+/// The inner error is the topic's refusal.
+async fn describe_entry(
+    api: &ApiState,
+    topic: &TopicName,
+    position: Position,
+    subscription: Option<&str>,
+    batch_index: Option<u32>,
+) -> Result<Result<EntryTransactionState, AdminResponse>, ApiError> {
+    let request = TopicRequest::Transaction(TransactionRequest::DescribeEntry {
         position,
-        subscription,
+        subscription: subscription.map(str::to_owned),
         batch_index,
-    };
-    match ask(api, target, TopicRequest::Transaction(request)).await? {
+    });
+    Ok(match api.cores.ask(topic, request).await? {
         AdminResponse::Transaction(TransactionResponse::Entry(state)) => Ok(state),
-        other => Err(target.error(other)),
-    }
+        other => Err(other),
+    })
 }
 
 /// Fails with 404 if the path names a subscription that the topic does not have.

@@ -7,10 +7,10 @@
 mod ranks;
 
 use self::ranks::EntryRanks;
-use super::messages::transaction_state;
 use crate::params::QueryParams;
 use crate::response::{self, ApiError};
 use crate::target::{self, TopicPathParams};
+use crate::transactions::partition_entry_state;
 use crate::{ApiResult, ApiState, reports};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -387,7 +387,7 @@ impl CountedPartition<'_> {
         }
         let state = timeout_at(
             self.deadline,
-            transaction_state(self.api, self.name, position),
+            partition_entry_state(self.api, self.name, position),
         )
         .await;
         *outcomes

@@ -23,17 +23,14 @@ use crate::body::RequestBody;
 use crate::pool::HttpMemoryReservation;
 use crate::response::{self, ApiError};
 use crate::target::TopicPathParams;
+use crate::transactions::partition_entry_state;
 use crate::{ApiResult, ApiState};
 use axum::http::header;
 use axum::response::IntoResponse;
 use serde_json::{Value, json};
 use std::collections::BinaryHeap;
 use std::time::{Duration, Instant};
-use vela_engine::admin::transactions::{
-    EntryTransactionState, TransactionRequest, TransactionResponse,
-};
-use vela_engine::admin::{AdminResponse, TopicRequest};
-use vela_engine::name::TopicName;
+use vela_engine::admin::transactions::EntryTransactionState;
 use vela_log::Position;
 
 /// Maximum number of concurrent message searches. Further requests wait, and get 503 on timeout.
@@ -98,23 +95,6 @@ pub(super) async fn search(api: ApiState, target: TopicPathParams, body: Request
     body.pop();
     let body = format!("{body},\"messages\":[{}]}}", page.messages.join(","));
     Ok(([(header::CONTENT_TYPE, response::JSON)], body).into_response())
-}
-
-/// Returns whether an entry belongs to an open or to an aborted transaction.
-pub(super) async fn transaction_state(
-    api: &ApiState,
-    topic: &TopicName,
-    position: Position,
-) -> Result<EntryTransactionState, ApiError> {
-    let request = TopicRequest::Transaction(TransactionRequest::DescribeEntry {
-        position,
-        subscription: None,
-        batch_index: None,
-    });
-    match api.cores.ask(topic, request).await? {
-        AdminResponse::Transaction(TransactionResponse::Entry(state)) => Ok(state),
-        other => Err(crate::target::error(topic, "", other)),
-    }
 }
 
 /// The messages collected for one response.
@@ -186,7 +166,7 @@ impl MessageSearchPage<'_> {
             return Ok(None);
         };
         let transaction = match entry.metadata.txnid_least_bits {
-            Some(_) => transaction_state(scan.api, scan.name, position).await?,
+            Some(_) => partition_entry_state(scan.api, scan.name, position).await?,
             None => EntryTransactionState::default(),
         };
         if transaction.is_aborted && self.is_backlog {
