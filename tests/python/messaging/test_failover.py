@@ -160,7 +160,7 @@ def test_a_seek_closes_the_active_one_only(raw, topic, publish):
     assert [message.payload for message in raw.messages(2, LATE, consumer_id=1)] == [b"1", b"2"]
 
 
-def test_redelivery_for_the_active_one_carries_its_epoch(raw, topic, publish):
+def test_redelivery_for_the_active_one_carries_its_epoch(raw, topic, publish, is_vela):
     publish(b"0", b"1")
     raw.request(
         "SUBSCRIBE", topic=topic, subscription="s", subType="Failover", consumer_id=1, consumer_name="a",
@@ -172,7 +172,7 @@ def test_redelivery_for_the_active_one_carries_its_epoch(raw, topic, publish):
     raw.send("REDELIVER_UNACKNOWLEDGED_MESSAGES", consumer_id=1, consumer_epoch=1)
     assert [(message.payload, message.get("consumer_epoch")) for message in raw.messages(2, LATE)] == [(b"0", 1), (b"1", 1)]
     stats = raw.stats()
-    assert (stats["availablePermits"], stats["type"]) == (6, "Failover")
+    assert (stats["availablePermits"], stats["type"], stats.get("unackedMessages", 0)) == (6, "Failover", 2 * is_vela)
 
 
 def test_peers_before_version_12_are_not_told(open_raw, topic, publish):
