@@ -28,7 +28,7 @@ const LINES: usize = 30;
 /// For how long the members of a V5 consumer group may refuse each other a segment, in milliseconds.
 const HANDOVER_MS: u64 = 20_000;
 
-/// Who has asked for what, apart from the topic.
+/// The client that sent a request, and the kind of that request. The topic is kept separately.
 #[derive(Debug)]
 pub(crate) struct Applicant {
     pub(crate) request: RefusedRequest,

@@ -1,7 +1,7 @@
 //! Notices the refusal of a request, whichever part of the broker has decided it.
 //!
-//! An error names only the id of its request. So a connection remembers who has asked for what
-//! until it sends the response.
+//! An error response carries only a request id. A connection therefore keeps each request's topic,
+//! subscription and client name until it sends the response.
 
 use std::collections::BTreeMap;
 
